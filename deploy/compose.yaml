@@ -1,8 +1,8 @@
 # Three nodes, two coordinators and a nightly backup on one machine: see docs/guide/install.md.
 #   docker compose -f deploy/compose.yaml up --build --detach
 #   docker compose -f deploy/compose.yaml exec node-1 quiesce nodes
-# The nodes use port 17101 among themselves. No port is published. The commands above use the certificate of the node, so
-# they have all rights. For other users see docs/guide/security.md.
+# The nodes use port 17101 for peer traffic, and no port is published. Commands inside a container use the node's
+# certificate, which grants all rights. To create users, see docs/guide/security.md.
 name: quiesce
 
 x-cluster-addresses: &cluster-addresses "node-1:7101,node-2:7101,node-3:7101"
@@ -10,7 +10,7 @@ x-coordinator-addresses: &coordinator-addresses "coordinator-1:7100,coordinator-
 
 x-quiesce: &quiesce
   image: quiesce:latest
-  # Runs an init process, which ends orphaned processes and forwards SIGTERM.
+  # Run an init process to reap orphaned processes and forward SIGTERM.
   init: true
   restart: unless-stopped
   read_only: true
@@ -30,14 +30,14 @@ x-node-environment: &node-environment
   QUIESCE_CLUSTER: *cluster-addresses
   QUIESCE_COORDINATOR: *coordinator-addresses
   QUIESCE_NODE_LISTEN: 0.0.0.0:7101
-  # The name of the cluster. Used only while the data directory is empty. It must be the same on every node.
+  # The cluster name must be the same on every node. It is only read when the data directory is empty.
   QUIESCE_NODE_CLUSTER_NAME: ${QUIESCE_CLUSTER_NAME:-quiesce-compose}
   QUIESCE_NODE_PROMOTE: "true"
-  # If the volumes of the nodes are lost, they wait for `quiesce restore --at end`, and start no empty cluster.
+  # If all node volumes are lost, the nodes wait for `quiesce restore --at end` instead of forming an empty cluster.
   QUIESCE_NODE_REPOSITORY: /var/lib/quiesce-repository
   QUIESCE_NODE_LOG_FORMAT: json
   QUIESCE_NODE_CERTIFICATES: &certificates /var/lib/quiesce-certs/daemon
-  # For `quiesce` commands inside the container: they have all rights.
+  # Gives `quiesce` commands inside the container all rights.
   QUIESCE_CERTIFICATES: *certificates
 
 x-node: &node
@@ -46,9 +46,9 @@ x-node: &node
   entrypoint: [python3, /etc/quiesce/start_node.py]
   depends_on: &certified
     certificates: {condition: service_completed_successfully}
-  # The node first transfers its leadership and finishes its running calls.
+  # Leave time for the node to transfer leadership and finish in-flight calls.
   stop_grace_period: 30s
-  # Checks whether the process answers. A node that is drained for a backup is healthy.
+  # Only checks that the process responds, so a node that is drained for a backup is still healthy.
   healthcheck: &health
     test: [CMD, quiesce, health, "127.0.0.1:7101"]
     interval: 30s
@@ -63,7 +63,7 @@ x-coordinator-environment: &coordinator-environment
   QUIESCE_COORDINATOR_LISTEN: 0.0.0.0:7100
   QUIESCE_COORDINATOR_CLUSTER: *cluster-addresses
   QUIESCE_COORDINATOR_REPOSITORY: /var/lib/quiesce-repository
-  # /tmp is too small for these.
+  # /tmp is too small for restore drills, recoveries, imports and exports.
   QUIESCE_COORDINATOR_SPOOL_DIRECTORY: /var/lib/quiesce/spool
   QUIESCE_COORDINATOR_LOG_FORMAT: json
   QUIESCE_COORDINATOR_CERTIFICATES: *certificates
@@ -79,7 +79,7 @@ x-coordinator: &coordinator
     test: [CMD, quiesce, health, "127.0.0.1:7100"]
 
 services:
-  # Creates one certificate for all daemons, and ends. Each start renews it.
+  # Issues one certificate for all daemons, and exits. The certificate is renewed on every start.
   certificates:
     <<: *quiesce
     build: &build
@@ -113,7 +113,7 @@ services:
     environment: {<<: *node-environment, QUIESCE_NODE_ADVERTISE: "node-3:7101"}
     volumes: ["node-3:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
-  # If one fails, the other one continues its work. Their state is stored in the cluster.
+  # Coordinators store their state in the cluster, so if one fails, the other takes over.
   coordinator-1:
     <<: *coordinator
     build: *build
@@ -126,7 +126,7 @@ services:
     environment: {<<: *coordinator-environment, QUIESCE_COORDINATOR_ADVERTISE: "coordinator-2:7100"}
     volumes: ["coordinator-2:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
-  # Creates the policy and ends. An existing policy is not changed.
+  # Creates the backup policy unless it already exists, and exits.
   nightly-policy:
     <<: *quiesce
     build: *build

@@ -1,4 +1,4 @@
-"""The `quiesce` command, also as `python -m quiesce_cli`."""
+"""Process startup and exit for the `quiesce` command, which can also be run as `python -m quiesce_cli`."""
 
 import atexit
 import os
@@ -6,18 +6,19 @@ import sys
 
 
 def _exit_without_finalization(code: int) -> None:
-    """Flush the output, and end the process before Python frees the state of its threads.
+    """Flush the output and exit immediately, skipping Python's interpreter finalization.
 
-    A daemon thread that wakes up during the finalization can use its freed state (python/cpython#110052 and #124878).
-    The client library stops its own threads. But commands and daemons have others that cannot be joined, such as those
-    that wait for a bucket. A command that has succeeded would then end with SIGSEGV.
+    Finalization frees the state of all threads, and a daemon thread that wakes up at that moment can access freed
+    memory (python/cpython#110052 and #124878). A successful command would then crash with SIGSEGV. The client library
+    stops its own threads, but commands and daemons run threads that cannot be joined, for example because they are
+    blocked on a request to a bucket.
     """
     try:
         for stream in (sys.stdout, sys.stderr):
             if stream is not None and not stream.closed:
                 stream.flush()
     except OSError:
-        # The finalization flushes again, reports the lost output, and exits with 120.
+        # Fall back to normal finalization, which flushes again, reports the lost output, and exits with 120.
         return
     os._exit(code)
 
@@ -31,9 +32,10 @@ def main() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     code: int | None = None
 
-    # The first handler runs last: after Python has joined the other threads, and removed temporary directories.
+    # atexit handlers run in reverse order, so this one runs last, after Python has joined the other threads and
+    # removed temporary directories.
     @atexit.register
-    def end_process() -> None:
+    def exit_process() -> None:
         # After an exception, Python chooses the exit code.
         if code is not None:
             _exit_without_finalization(code)

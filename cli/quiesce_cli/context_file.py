@@ -1,4 +1,7 @@
-"""Writes the user's file of contexts. The client library only reads it: see `quiesce.contexts`."""
+"""Writes the user's contexts file, which stores the addresses and credentials of named clusters.
+
+The client library only reads this file: see `quiesce.contexts`.
+"""
 
 from __future__ import annotations
 

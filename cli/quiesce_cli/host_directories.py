@@ -1,4 +1,8 @@
-"""The directory that `quiesce init` writes for each host. Its content belongs into /etc/quiesce of that host."""
+"""Generates the per-host directories of `quiesce init`.
+
+Each directory contains the configuration files, certificates and repository keys for one machine. The operator
+copies its contents to /etc/quiesce on that machine.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ CERTIFICATE_DAYS = 365
 KEY_FILE = "repository.key"
 _DATA_DIRECTORY = "/var/lib/quiesce/node"
 _NODE_PORT = 7101
-# One coordinator works, and the other one takes over if it fails.
+# One coordinator is active, and the second takes over if the first fails.
 _COORDINATORS = 2
 _MAX_HOSTS = 7
 
@@ -42,19 +46,22 @@ class Host:
 
     @property
     def coordinator_address(self) -> str:
-        """The address of its coordinator, one port below the node. Empty: the host has none."""
+        """The coordinator's address, one port below the node's, or an empty string if this host runs no coordinator."""
         name, _, port = to_client_address(self.node_address).rpartition(":")
         return f"{name}:{int(port) - 1}" if self.node_id <= _COORDINATORS else ""
 
 
 def parse_hosts(texts: Sequence[str]) -> list[Host]:
-    """Return the hosts for the values of `--host`: `HOST` or `HOST:PORT`. IPv6 addresses need brackets.
+    """Parse the `--host` values and assign node ids, starting at 1.
+
+    Each value is `HOST` or `HOST:PORT`. IPv6 addresses must be in brackets.
 
     Raises:
         InvalidConfiguration: a value is malformed, there are too many, or two daemons would have the same address.
     """
     if len(texts) > _MAX_HOSTS:
-        raise InvalidConfiguration(detail=f"--host: there are {len(texts)}; a cluster has {_MAX_HOSTS} at most")
+        raise InvalidConfiguration(detail=f"--host: too many hosts ({len(texts)}); the maximum is {_MAX_HOSTS}")
+
     hosts: list[Host] = []
     used_addresses: set[str] = set()
     for node_id, text in enumerate(texts, 1):
@@ -62,16 +69,21 @@ def parse_hosts(texts: Sequence[str]) -> list[Host]:
         address = parse_node_address("--host", text if has_port else f"{text}:{_NODE_PORT}")
         directory_name = text.strip().replace("[", "").replace("]", "").replace(":", "-")
         host = Host(node_id, address, directory_name)
+
+        # The host name becomes a subdirectory of the output directory, so it must be safe to use as one.
         if "/" in text or directory_name.startswith(".") or directory_name == CERTIFICATES_DIRECTORY:
             raise InvalidConfiguration(detail=f"--host: `{text}` is not HOST or HOST:PORT")
-        if to_client_address(address).startswith(("0.0.0.0:", "[::]:")) or host.coordinator_address.endswith(":0"):
+        is_wildcard = to_client_address(address).startswith(("0.0.0.0:", "[::]:"))
+        if is_wildcard or host.coordinator_address.endswith(":0"):
             raise InvalidConfiguration(detail=f"--host: other hosts cannot connect to `{text}`")
-        for daemon_address in filter(
-            None, (to_client_address(address), to_internal_address(address), host.coordinator_address)
-        ):
+
+        daemon_addresses = (to_client_address(address), to_internal_address(address), host.coordinator_address)
+        for daemon_address in filter(None, daemon_addresses):
             if daemon_address.lower() in used_addresses:
-                detail = f"--host: two daemons would use {daemon_address}. A coordinator uses the port below its node's"
-                raise InvalidConfiguration(detail=detail)
+                raise InvalidConfiguration(
+                    detail=f"--host: two daemons would use {daemon_address}. Choose different ports, and note that a "
+                    "coordinator listens on its node's port minus 1"
+                )
             used_addresses.add(daemon_address.lower())
         hosts.append(host)
     return hosts
@@ -79,19 +91,19 @@ def parse_hosts(texts: Sequence[str]) -> list[Host]:
 
 @dataclass(frozen=True, slots=True)
 class ClusterPlan:
-    """What all hosts of a cluster share.
+    """The cluster-wide settings from which `quiesce init` generates configuration files.
 
     Args:
-        name: the name of the cluster.
-        hosts: all hosts. Empty: the cluster runs on Kubernetes.
-        repositories: the addresses by name, with the default repository.
-        keys: the keys of the repositories. Empty: all repositories are plain.
-        alarms: for the coordinators.
-        await_restore: the nodes get their data from a snapshot.
-        staging: a restore leaves out the users.
-        standby: after the restore, the cluster follows the archive.
-        standby_heartbeat: the coordinators' setting of this name.
-        helm_values: the operator's values for the chart, as YAML.
+        name: the cluster name.
+        hosts: all hosts, or none if the cluster runs on Kubernetes.
+        repositories: maps repository names to addresses, including the default repository.
+        keys: the repository encryption keys. Empty if no repository is encrypted.
+        alarms: the webhook and heartbeat URLs for the coordinators.
+        await_restore: whether the nodes wait to be restored from a snapshot.
+        staging: whether this is a staging cluster, which is restored without users.
+        standby: whether the cluster follows the archive after the restore.
+        standby_heartbeat: the value of the coordinator setting `standby_heartbeat`.
+        helm_values: the operator's own Helm chart values, as YAML.
     """
 
     name: str
@@ -107,7 +119,7 @@ class ClusterPlan:
 
     @property
     def node_addresses(self) -> str:
-        """The addresses of the nodes for clients, separated by commas."""
+        """The nodes' client addresses, separated by commas."""
         return ",".join(to_client_address(host.node_address) for host in self.hosts)
 
     @property
@@ -117,7 +129,9 @@ class ClusterPlan:
 
 
 def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None:
-    """Write the files of a host. `directory` has the certificate authority, and gets the directory of the host.
+    """Write one host's configuration files, repository keys and newly issued certificates.
+
+    They go into a subdirectory of `directory`, which must already contain the certificate authority.
 
     Raises:
         OSError, FileUnusable: a file cannot be written.
@@ -137,35 +151,41 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
         files[KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
     for name, text in files.items():
         write_user_file(host_directory / name, text.encode(), secret=True)
+
     host_name, _ = split_address(to_client_address(host.node_address))
     for name in daemon_names:
-        # `quiesce certs` expects the issued certificates beside the authority.
+        # Issue the certificate next to the authority, where `quiesce certs` expects it, then copy it to the host.
         issue_certificate(authority, name, authority / name, days=CERTIFICATE_DAYS, hosts=[host_name])
         for path in sorted((authority / name).iterdir()):
             write_user_file(host_directory / CERTIFICATES_DIRECTORY / name / path.name, path.read_bytes(), secret=True)
     write_user_file(host_directory / AUTHORITY, (authority / AUTHORITY).read_bytes())
-    # The operator's copy may keep these modes, and `quiesce web` runs as another user than the daemons.
+
+    # `quiesce web` runs as a different user than the daemons, but must read the CA certificate. The operator may
+    # preserve these permissions when copying the directory.
     for path, mode in ((host_directory / AUTHORITY, 0o644), (host_directory, 0o755)):
         path.chmod(mode)
         fsync(path)
 
 
 def _format_node_config(plan: ClusterPlan, host: Host) -> str:
+    """Return the contents of a host's `node.toml`."""
     first_start: dict[str, object] = {
         "cluster_name": plan.name,
         "members": format_members({member.node_id: member.node_address for member in plan.hosts}),
         "repository": plan.repositories[DEFAULT_REPOSITORY],
     }
-    first_start |= {"await_restore": True} if plan.await_restore else {}
-    first_start |= {"staging": True} if plan.staging else {}
+    if plan.await_restore:
+        first_start["await_restore"] = True
+    if plan.staging:
+        first_start["staging"] = True
     return "\n".join(
         (
             f"# Node {host.node_id} of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",
             *_format_toml_pairs({"node_id": host.node_id, "data": _DATA_DIRECTORY}),
             *_format_daemon_settings(plan, f"node-{host.node_id}", host.node_address),
             "",
-            "# For the first start. If the repository has snapshots of the cluster, a node without data waits for",
-            "# `quiesce restore --at end`. These lines can stay, but `join` replaces `members`.",
+            "# Settings for the first start. If the repository contains snapshots of this cluster, a node without data",
+            "# waits for `quiesce restore --at end`. You can keep these lines, but remove `members` if you set `join`.",
             *_format_toml_pairs(first_start),
             "",
         )
@@ -173,6 +193,7 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
 
 
 def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
+    """Return the contents of a host's `coordinator.toml`."""
     other_repositories = dict(plan.repositories)
     default_repository = other_repositories.pop(DEFAULT_REPOSITORY)
     alarms = {"webhook": plan.alarms.webhook} if plan.alarms.webhook else {}
@@ -184,11 +205,11 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
             f"# A coordinator of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",
             *_format_daemon_settings(plan, f"coordinator-{host.node_id}", host.coordinator_address),
             *_format_toml_pairs({"cluster": plan.node_addresses, "repository": default_repository}),
-            # Not a table: a key that is added at the end of the file would belong to it.
+            # Use dotted keys, because a TOML table would capture any setting that is later appended to the file.
             *_format_toml_pairs({f"repositories.{name}": address for name, address in other_repositories.items()}),
             "",
-            "# The alarms `webhook` and `heartbeats.POLICY`: docs/guide/monitoring.md. Change them on all",
-            "# coordinators, and in the recovery kit: see `quiesce repository kit write --help`.",
+            "# For the alarms `webhook` and `heartbeats.POLICY`, see docs/guide/monitoring.md. If you change them,",
+            "# update all coordinators and the recovery kit: see `quiesce repository kit write --help`.",
             *_format_toml_pairs(alarms),
             "",
         )
@@ -198,7 +219,8 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
 def _format_daemon_settings(plan: ClusterPlan, daemon_name: str, address: str) -> list[str]:
     settings = {"listen": _choose_listen_address(address), "advertise": address}
     settings["certificates"] = f"{CERTIFICATES_DIRECTORY}/{daemon_name}"
-    settings |= {"key_file": KEY_FILE} if plan.keys else {}
+    if plan.keys:
+        settings["key_file"] = KEY_FILE
     return _format_toml_pairs({**settings, "log_format": "json"})
 
 
@@ -207,11 +229,11 @@ def _choose_listen_address(address: str) -> str:
     try:
         ip_address(name.strip("[]"))
     except ValueError:
-        # On its own machine, a name often means a loopback address.
+        # A machine often resolves its own host name to a loopback address, so listen on all interfaces.
         return f"0.0.0.0:{port}"
     return address
 
 
 def _format_toml_pairs(values: Mapping[str, object]) -> list[str]:
-    # JSON's texts, numbers and booleans are valid TOML.
+    # JSON strings, numbers and booleans are valid TOML.
     return [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]

@@ -1,6 +1,7 @@
-"""The JSON form of results, for the commands and the status page. It is derived, so a new field needs no code here.
+"""Converts results to JSON for the commands and the status page.
 
-Unlike the models of the client library, it keeps the names and units of the protocol, such as `started_ms`.
+The conversion is driven by protobuf descriptors, so a new field needs no code here. Unlike the client library's
+models, the output keeps the protocol's field names and units, such as `started_ms`.
 """
 
 from __future__ import annotations
@@ -21,17 +22,18 @@ from quiesce.v1 import changes_pb2, records_pb2
 
 
 def to_json_form(result: object) -> Any:
-    """Return a result as plain values. It may consist of messages, dataclasses, structs, dicts and lists.
+    """Convert any nesting of protobuf messages, dataclasses, structs, dicts and lists to JSON-compatible values.
 
-    A message has all its fields, with their names in the protocol. Unlike in protobuf's own JSON, numbers stay numbers,
-    enums are words, and log positions and statement ids have the form that options accept. A field that is not set is
-    None. Bytes are hexadecimal. A time like `started_ms` also has its RFC 3339 form as `started`.
+    Every message field is included under its protocol name, and unset fields become None. Unlike protobuf's own JSON
+    mapping, numbers stay numbers, enums become words, and bytes are hexadecimal. Log positions and statement ids use
+    the syntax that command-line options accept. A timestamp such as `started_ms` gets an additional RFC 3339 field,
+    `started`.
     """
     return msgspec.to_builtins(result, enc_hook=encode_hook)
 
 
 def encode_hook(value: object) -> object:
-    """Return a value that msgspec cannot encode, such as a message or its maps and lists, in a form that it can."""
+    """Convert a value that msgspec cannot encode natively, such as a protobuf message or its map and list fields."""
     match value:
         case changes_pb2.ChangePosition():
             return str(ChangePosition.from_message(value))
@@ -76,5 +78,5 @@ def _convert_field(field: Any, value: Any) -> object:
 
 
 def format_enum(message: Message, name: str) -> str:
-    """Return a field of a message that is an enum as words, such as `catching up`."""
+    """Return the value of the enum field `name` in words, such as `catching up`."""
     return get_enum_word(message.DESCRIPTOR.fields_by_name[name].enum_type, getattr(message, name))

@@ -13,20 +13,20 @@ from quiesce_cli.json_forms import format_enum
 
 @dataclass(slots=True)
 class NodeReport:
-    """A member of the cluster, with its `status`, or with the `error` if it does not answer."""
+    """A cluster member with its `status`, or with an `error` if the status request failed."""
 
     node_id: int
     address: str
     role: str = "?"
     serving: str = "unreachable"
-    # The number of committed log entries that it has not applied.
+    # The number of committed log entries that the node has not applied yet.
     lag: int | None = None
     status: NodeStatus | None = None
     error: str | None = None
 
 
 def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> list[NodeReport]:
-    """Return a report for each member."""
+    """Return a report for each member. Lag is measured against the highest commit index that any node reported."""
     commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
 
     def build_report(member: Member, status: NodeStatus | QuiesceError) -> NodeReport:
@@ -35,11 +35,13 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
         if isinstance(status, QuiesceError):
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")
+        serving = format_enum(status, "serving")
         if status.serving == SERVING_STATE_AWAITING_RESTORE:
-            # It has no log yet, and the log of a restored cluster begins a billion entries after its snapshot.
-            return NodeReport(member.node_id, member.address, role, format_enum(status, "serving"), status=status)
-        # The nodes answer one after another, so a later answer may be ahead of `commit_index`.
+            # Lag would be meaningless: the node has no log yet, and a restored cluster's log starts a billion entries
+            # after its snapshot.
+            return NodeReport(member.node_id, member.address, role, serving, status=status)
+        # The nodes respond at different times, so a later response may be ahead of `commit_index`.
         lag = max(commit_index - status.applied_index, 0)
-        return NodeReport(member.node_id, member.address, role, format_enum(status, "serving"), lag, status)
+        return NodeReport(member.node_id, member.address, role, serving, lag=lag, status=status)
 
     return [build_report(member, status) for member, status in statuses]

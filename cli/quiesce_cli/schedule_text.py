@@ -1,4 +1,4 @@
-"""A schedule as text, as `quiesce policies` and the status page show it."""
+"""Formats schedules for `quiesce policies` and the status page."""
 
 from __future__ import annotations
 

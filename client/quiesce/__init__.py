@@ -1,11 +1,12 @@
-"""The client library of Quiesce, a replicated record store that backs itself up while it serves.
+"""The Python client for Quiesce, a replicated record store that backs itself up while it serves requests.
 
 * `Client` connects to a cluster, and its `Database` handles run SQL, transactions and record operations.
   `create`, `create_edge`, `update` and `delete` build the operations of a write.
-* `Row` and `Record` are dicts, and `to_json` serializes them. `quiesce.records` has the types that Python lacks.
+* `Row` and `Record` are dicts, and `to_json` serializes them. `quiesce.records` defines the value types that have no
+  Python equivalent.
 * `Coordinator` takes, schedules and restores backups. `quiesce.models` describes its results.
-* Every error is a `QuiesceError`. The usual ones are exported here, and `quiesce.errors` has all classes.
-  Each error that a docstring lists under "Raises" is a class there. The attribute `reason` identifies the exact error.
+* Every error is a `QuiesceError`. The common ones are exported here, and `quiesce.errors` provides a class for every
+  error that a docstring lists under "Raises". The `reason` attribute identifies the exact error.
 
 For asyncio, use `AsyncClient` and `AsyncCoordinator`, which have the same methods.
 
@@ -18,7 +19,7 @@ Example:
     ['Emma']
 """
 
-# This package is a distribution of its own. It must stay pure Python, and import nothing that only Unix has.
+# This package is distributed separately. It must remain pure Python and must not import Unix-only modules.
 # The aliases keep these two modules out of the completions that editors offer after `quiesce.`.
 import importlib as _importlib
 import typing as _typing
@@ -186,7 +187,10 @@ _SOURCE_MODULES = ("errors", "records", "client", "client.coordinator.snapshot_r
 
 
 def _import_attribute(name: str) -> object:
-    """Import a name on first use: gRPC takes 200 ms to import, and the command and the workers start without it."""
+    """Import a public name on first use.
+
+    Importing gRPC takes 200 ms, and the command line and the worker processes do not need it at startup.
+    """
     if name == "__version__":
         from importlib.metadata import version
 

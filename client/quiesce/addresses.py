@@ -1,7 +1,10 @@
-"""Addresses of nodes, `host:port` or `host:port@internal`, and lists of members, `1=host:port,2=host:port`.
+"""Parses node addresses (`host:port` or `host:port@internal`) and member lists (`1=host:port,2=host:port`).
 
-Clients use `port`. The other nodes use the internal port, which is `port` + 10,000 unless the address names another one
-after `@`. Configurations and the replicated membership contain the whole address; clients only get `host:port`.
+Each node listens on two ports. Clients connect to `port`. Peer traffic uses the internal port, which is `port` + 10,000
+unless the address overrides it after `@`. Configuration files and the replicated membership contain the full address,
+whereas clients only see `host:port`.
+
+The `key` argument of the parsers is the name of the setting or option being parsed. It is used in error messages.
 """
 
 from __future__ import annotations
@@ -21,14 +24,14 @@ _FORBIDDEN_HOST_CHARACTERS = frozenset(" ,=@")
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return the host and the port of `host:port`, as sockets take them: an IPv6 host has no brackets.
+    """Split `host:port` into the host and port that the socket API expects, removing the brackets of an IPv6 host.
 
     Raises:
         ValueError: the host is missing, or the port is not a number from 0 to 65535.
     """
     host, _, port = address.rpartition(":")
     if not host or not (port.isascii() and port.isdigit()) or int(port) > _MAX_PORT:
-        raise ValueError(f"`{address}` is not host:port")
+        raise ValueError(f"`{address}` is not in host:port format")
     return host.strip("[]"), int(port)
 
 
@@ -38,10 +41,10 @@ def join_address(host: str, port: int) -> str:
 
 
 def parse_address(key: str, text: str) -> str:
-    """Check an address without an internal port, and return it as `host:port`. IPv6 hosts need brackets.
+    """Validate an address that has no internal port, and return it as `host:port`. IPv6 hosts must be in brackets.
 
     Raises:
-        InvalidConfiguration: the address is malformed. The error names `key`.
+        InvalidConfiguration: the address is malformed. The message includes `key`.
     """
     host, colon, port = strip_spaces(text).rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
@@ -52,15 +55,16 @@ def parse_address(key: str, text: str) -> str:
         or not is_printable(host)
         or set(host) & _FORBIDDEN_HOST_CHARACTERS
     ):
-        raise InvalidConfiguration(detail=f"{key}: `{text}` is not host:port")
+        raise InvalidConfiguration(detail=f"{key}: `{text}` is not in host:port format")
     return f"{host}:{_parse_port(key, text, port)}"
 
 
 def parse_node_address(key: str, text: str) -> str:
-    """Check the address of a node, and return it. An internal port that is the default is left out.
+    """Validate a node address and return its canonical form, which omits the internal port if it is the default.
 
     Raises:
-        InvalidConfiguration: the address is malformed, or its internal port must be given. The error names `key`.
+        InvalidConfiguration: the address is malformed, or it needs an explicit internal port because the default
+            would be out of range. The message includes `key`.
     """
     client_part, separator, internal_text = strip_spaces(text).partition("@")
     address = parse_address(key, client_part)
@@ -68,12 +72,12 @@ def parse_node_address(key: str, text: str) -> str:
     default_port = port + INTERNAL_PORT_OFFSET
     if not separator and default_port > _MAX_PORT:
         raise InvalidConfiguration(
-            detail=f"{key}: the internal port of `{text}` would be {port} + {INTERNAL_PORT_OFFSET}, which is no port. "
-            f"Add another one: {address}@PORT"
+            detail=f"{key}: the default internal port of `{text}` ({port} + {INTERNAL_PORT_OFFSET}) is out of range. "
+            f"Specify an internal port: {address}@PORT"
         )
     internal_port = _parse_port(key, text, internal_text) if separator else default_port
     if internal_port == port:
-        raise InvalidConfiguration(detail=f"{key}: `{text}` has the same port for clients and for nodes")
+        raise InvalidConfiguration(detail=f"{key}: `{text}` must use different ports for clients and for peer traffic")
     return address if internal_port == default_port else f"{address}@{internal_port}"
 
 
@@ -83,7 +87,7 @@ def to_client_address(address: str) -> str:
 
 
 def to_internal_address(address: str) -> str:
-    """Return where the other nodes reach a node: `host:port` with its internal port."""
+    """Return the address on which a node accepts peer traffic: `host:port` with the internal port."""
     client_part, _, internal_port = address.partition("@")
     host, _, port = client_part.rpartition(":")
     return f"{host}:{internal_port or int(port) + INTERNAL_PORT_OFFSET}"
@@ -93,7 +97,7 @@ def _parse_port(key: str, text: str, port: str) -> int:
     is_numeric = port.isascii() and port.isdigit() and len(port) <= len(str(_MAX_PORT))
     if not is_numeric or not 0 < int(port) <= _MAX_PORT:
         raise InvalidConfiguration(
-            detail=f"{key}: port {port} in `{text}` is not valid; a port is a number from 1 to {_MAX_PORT}"
+            detail=f"{key}: port {port} in `{text}` is not valid; use a number from 1 to {_MAX_PORT}"
         )
     return int(port)
 
@@ -107,9 +111,9 @@ def is_loopback(address: str) -> bool:
 
 
 def expand_address(address: str) -> set[str]:
-    """Return the endpoints that `host:port` can stand for, in a canonical form and without asking DNS.
+    """Return the canonical endpoints that `host:port` may refer to, without a DNS lookup.
 
-    Two addresses may name the same daemon if their sets intersect, as for `localhost:7101` and `127.0.0.1:7101`.
+    Two addresses may refer to the same daemon if their sets intersect, as with `localhost:7101` and `127.0.0.1:7101`.
     """
     host, _, port = strip_spaces(address).rpartition(":")
     host = to_lower_case(host.strip("[]"))
@@ -128,10 +132,10 @@ _CLUSTER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
 def parse_cluster_name(key: str, text: str) -> str:
-    """Check the name of a cluster and return it.
+    """Validate a cluster name and return it.
 
     Raises:
-        InvalidConfiguration: the name is malformed. The error names `key`.
+        InvalidConfiguration: the name is malformed. The message includes `key`.
     """
     if not _CLUSTER_NAME.fullmatch(text):
         raise InvalidConfiguration(detail=f"{key}: `{text}` is invalid; use 1 to 64 letters, digits, `_` or `-`")
@@ -139,27 +143,27 @@ def parse_cluster_name(key: str, text: str) -> str:
 
 
 def is_same_or_successor(node_id: int, original_id: int) -> bool:
-    """Return whether a node may use the configuration and the certificate that were made for `original_id`."""
+    """Return whether a node may use the configuration and certificate that were created for `original_id`."""
     return node_id >= original_id and (node_id - original_id) % SUCCESSOR_ID_STEP == 0
 
 
 def parse_node_id(key: str, value: object) -> int:
-    """Return a node id, which is 1 or more.
+    """Parse a node id, which must be a positive integer.
 
     Raises:
-        InvalidConfiguration: the id is malformed. The error names `key`.
+        InvalidConfiguration: the id is malformed. The message includes `key`.
     """
     text = strip_spaces(str(value))
     if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= MAX_NODE_ID:
-        raise InvalidConfiguration(detail=f"{key}: `{value}` is not a node id; a node id is a whole number from 1")
+        raise InvalidConfiguration(detail=f"{key}: `{value}` is not a node id; use a positive integer")
     return int(text)
 
 
 def parse_members(key: str, value: object) -> dict[int, str]:
-    """Return addresses by node id, from `1=host:port,2=host:port` or from a mapping.
+    """Parse a member list, given as `1=host:port,2=host:port` or as a mapping. Return the addresses by node id.
 
     Raises:
-        InvalidConfiguration: a part is malformed, or an id or an address occurs twice. The error names `key`.
+        InvalidConfiguration: an entry is malformed, or an id or address is duplicated. The message includes `key`.
     """
     if isinstance(value, Mapping):
         pairs = [(str(node), str(address)) for node, address in value.items()]
@@ -168,8 +172,9 @@ def parse_members(key: str, value: object) -> dict[int, str]:
         for part in str(value).split(","):
             node, equals, address = part.partition("=")
             if not equals:
-                raise InvalidConfiguration(detail=f"{key}: `{part}` is not id=host:port")
+                raise InvalidConfiguration(detail=f"{key}: `{part}` is not in id=host:port format")
             pairs.append((node, address))
+
     members: dict[int, str] = {}
     used_endpoints = set[str]()
     for node, text in pairs:
@@ -179,12 +184,12 @@ def parse_members(key: str, value: object) -> dict[int, str]:
             raise InvalidConfiguration(detail=f"{key}: node {node_id} is listed twice")
         for endpoint in (to_client_address(address), to_internal_address(address)):
             if endpoint in used_endpoints:
-                raise InvalidConfiguration(detail=f"{key}: two nodes would use {endpoint}")
+                raise InvalidConfiguration(detail=f"{key}: two nodes would use the same address, {endpoint}")
             used_endpoints.add(endpoint)
         members[node_id] = address
     return dict(sorted(members.items()))
 
 
 def format_members(members: Mapping[int, str]) -> str:
-    """Return the text that `parse_members` reads."""
+    """Format a member list as the string that `parse_members` accepts."""
     return ",".join(f"{node}={address}" for node, address in sorted(members.items()))

@@ -1,6 +1,7 @@
-"""The hash chain of the audit log. Nodes build it, and clients check it.
+"""The hash chain that makes changes to the audit log detectable. Nodes build the chain, and clients verify it.
 
-The nodes compute each hash when they apply the entry, so two daemons never compete for the next number.
+Entries are numbered consecutively, and each one stores the hash of its predecessor. The nodes compute the hash when
+they apply the entry, so two daemons never compete for the next number.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 
 
 def hash_entry(entry: AuditEntry) -> bytes:
-    """Return the hash that the next entry of the chain contains."""
+    """Return the hash of an entry, which the next entry in the chain stores as `previous_hash`."""
     return hashlib.sha256(entry.SerializeToString(deterministic=True)).digest()
 
 
 def check_chain(entries: Sequence[AuditEntry], state: AuditChainState) -> None:
-    """Check that no entry of a chain is missing or changed.
+    """Verify that the entries, oldest first, form an unbroken chain that starts and ends where `state` specifies.
 
     Raises:
-        AuditLogChanged: an entry is missing or changed.
+        AuditLogChanged: an entry is missing or was modified.
     """
     number = state.deleted_through
     expected_hash = b""
@@ -30,27 +31,29 @@ def check_chain(entries: Sequence[AuditEntry], state: AuditChainState) -> None:
         if entry.number != number:
             raise reasons.audit_log_changed(detail=f"entry {number} is missing")
         if expected_hash and entry.previous_hash != expected_hash:
-            raise reasons.audit_log_changed(detail=f"entry {number - 1} is not the original one")
+            raise reasons.audit_log_changed(detail=f"entry {number - 1} was modified")
         expected_hash = hash_entry(entry)
     if number != state.last_number:
         raise reasons.audit_log_changed(detail=f"entry {number + 1} is missing")
     if expected_hash and expected_hash != state.last_hash:
-        raise reasons.audit_log_changed(detail=f"entry {number} is not the original one")
+        raise reasons.audit_log_changed(detail=f"entry {number} was modified")
 
 
 def check_copies(copies: Mapping[int, Sequence[AuditEntry]]) -> None:
-    """Check that the nodes have the same entries. Each copy must have passed `check_chain`.
+    """Verify that all nodes store the same entries. `copies` maps each node id to the entries of that node.
 
-    So it is enough to compare the newest entry that all nodes have.
+    Every copy must have passed `check_chain`. The hash of an entry then covers all earlier entries, so it is enough
+    to compare the newest entry of each chain that all nodes have in common.
 
     Raises:
         AuditLogChanged: two nodes have different entries.
     """
     entries_by_node = [{(entry.chain, entry.number): entry for entry in entries} for entries in copies.values()]
     common_keys = set(entries_by_node[0]).intersection(*entries_by_node[1:]) if entries_by_node else set()
-    # `dict` keeps the highest number of each chain.
-    for entry_key in dict(sorted(common_keys)).items():
-        if len({hash_entry(entries[entry_key]) for entries in entries_by_node}) > 1:
-            raise reasons.audit_log_changed(
-                detail=f"the nodes {', '.join(map(str, copies))} have different entries {entry_key[1]}"
-            )
+    # The keys are sorted, so the last number of each chain, which `dict` keeps, is the highest.
+    newest_number_by_chain = dict(sorted(common_keys))
+    for chain, number in newest_number_by_chain.items():
+        hashes = {hash_entry(entries[chain, number]) for entries in entries_by_node}
+        if len(hashes) > 1:
+            node_ids = ", ".join(map(str, copies))
+            raise reasons.audit_log_changed(detail=f"entry {number} differs between nodes {node_ids}")

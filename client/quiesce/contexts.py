@@ -1,8 +1,8 @@
-"""Contexts: names for clusters, so that users type no addresses, and see which cluster they change.
+"""Contexts: named cluster configurations, so that users need not type addresses and can see which cluster they use.
 
-They are in one file of the user, which `quiesce context` and `quiesce users login` change. Commands without addresses
-use the current context. A client without own credentials, also in a program, takes those of the context with its
-address.
+Contexts are stored in one file per user, which `quiesce context` and `quiesce users login` modify. Commands that are
+run without addresses use the current context. A client without explicit credentials, even in an application, uses the
+credentials of the context that matches its address.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ if TYPE_CHECKING:
 
 
 class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The addresses of one cluster."""
+    """The addresses and credentials of one cluster."""
 
     cluster: str
     coordinator: str
-    # The cluster that answered when the context was added; empty if none did.
+    # The cluster that responded when the context was added, or empty if it was unreachable.
     cluster_id: str = ""
-    # The file with the certificate of the authority that issued the certificates of the daemons; empty: no TLS.
+    # The path to the cluster's CA certificate, or empty if the cluster does not use TLS.
     ca: str = ""
     # The token from `quiesce users login`.
     token: str = ""
 
     @property
     def is_insecure(self) -> bool:
-        """Whether the user has chosen plain text to other machines."""
-        # Imported here, because it imports the errors, which take 60 ms.
+        """Whether the context connects to remote hosts without TLS."""
+        # Deferred, because it imports `quiesce.errors`, which takes 60 ms.
         from quiesce.addresses import is_loopback
 
         return not self.ca and not all(map(is_loopback, f"{self.cluster},{self.coordinator}".split(",")))
 
 
-# The context that always exists. It has the addresses of `quiesce up`.
+# The built-in context, which points to the cluster that `quiesce up` starts.
 LOCAL = "local"
 _LOCAL_CONTEXT = ClusterContext(cluster="127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103", coordinator="127.0.0.1:7100")
 
 
 class Contexts(msgspec.Struct, forbid_unknown_fields=True):
-    """The content of the file."""
+    """The contents of the contexts file."""
 
-    # Empty: the user has chosen none, so commands use `local`.
+    # Empty if the user has not selected a context, in which case commands use `local`.
     current: str = ""
     contexts: dict[str, ClusterContext] = {}
 
@@ -57,11 +57,11 @@ class Contexts(msgspec.Struct, forbid_unknown_fields=True):
         return self.current or LOCAL
 
     def get_all(self) -> dict[str, ClusterContext]:
-        """Return all contexts by name. The user may replace `local`."""
+        """Return all contexts by name. A user-defined `local` overrides the built-in one."""
         return {LOCAL: _LOCAL_CONTEXT, **self.contexts}
 
     def find(self, name: str) -> ClusterContext:
-        """Return a context. Raises UnknownContext."""
+        """Return the context with this name, or raise UnknownContext."""
         if name not in self.get_all():
             from quiesce import reasons
 
@@ -70,42 +70,45 @@ class Contexts(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def get_contexts_path() -> Path:
-    """Return the path of the file."""
+    """Return the path of the contexts file."""
     directory = Path(os.environ.get("XDG_CONFIG_HOME", ""))
     if not directory.is_absolute():
-        # The specification of XDG says to ignore a relative path.
+        # The XDG specification requires relative paths to be ignored.
         directory = Path(os.path.expanduser("~"), ".config")  # noqa: PTH111 - Path.expanduser fails without a home
     return directory / "quiesce" / "contexts.json"
 
 
 def read_contexts() -> Contexts:
-    """Read the file. Without it there is only `local`.
+    """Read the contexts file. If it does not exist, only the built-in `local` context is available.
 
     Raises:
-        FileUnusable: it cannot be read, or is damaged. The error names the line.
+        FileUnusable: the file cannot be read or is invalid. For a syntax error, the message includes the line.
     """
     file = get_contexts_path()
     try:
         contexts = msgspec.convert(json.loads(file.read_text()), Contexts)
     except (FileNotFoundError, NotADirectoryError):
-        # The home of many system users is /dev/null.
+        # NotADirectoryError occurs for the many system users whose home directory is /dev/null.
         return Contexts()
     except OSError as error:
         raise _build_file_error(file, error.strerror or str(error)) from None
     except json.JSONDecodeError as error:
         raise _build_file_error(file, f"line {error.lineno}, column {error.colno}: {error.msg}") from None
     except ValueError as error:
-        # Invalid UTF-8, or another structure.
+        # Invalid UTF-8, or JSON with the wrong structure.
         raise _build_file_error(file, str(error)) from None
     if contexts.current_name not in contexts.get_all():
-        raise _build_file_error(file, f"`current` is `{contexts.current}`, and there is no such context")
+        raise _build_file_error(file, f"`current` refers to context `{contexts.current}`, which does not exist")
     return contexts
 
 
 def find_context_by_address(addresses: str, preferred_name: str = "") -> tuple[str, ClusterContext] | None:
-    """Return the name and the context of a cluster or coordinator, given some of its addresses; None if there is none.
+    """Return the name and context that match any of the comma-separated node or coordinator addresses, or None.
 
-    The preferred context (default: the current one) comes first, and the built-in `local` last. Raises FileUnusable.
+    The preferred context (by default the current one) is checked first, and the built-in `local` last.
+
+    Raises:
+        FileUnusable: the contexts file cannot be read.
     """
     contexts = read_contexts()
     endpoints = _expand_addresses(addresses)
@@ -118,14 +121,14 @@ def find_context_by_address(addresses: str, preferred_name: str = "") -> tuple[s
 
 
 def _expand_addresses(addresses: str) -> set[str]:
-    # Imported here, because it imports the errors, which take 60 ms.
+    # Deferred, because it imports `quiesce.errors`, which takes 60 ms.
     from quiesce.addresses import expand_address
 
     return {endpoint for address in addresses.split(",") for endpoint in expand_address(address)}
 
 
 def _build_file_error(file: Path, detail: str) -> FileUnusable:
-    # Imported here, because the errors take 60 ms to import and most commands find the file in order.
+    # Deferred, because this import takes 60 ms and the file is usually valid.
     from quiesce.errors import FileUnusable
 
-    return FileUnusable(file=file, detail=f"{detail}. Correct it or delete the file, or give the addresses as options")
+    return FileUnusable(file=file, detail=f"{detail}. Fix or delete the file, or specify the addresses as options")

@@ -1,10 +1,10 @@
-"""The entries of a record in an index, and their keys: bytes that sort like the values.
+"""Computes a record's index entries, and encodes their keys as bytes that sort in the same order as the values.
 
-The nodes use it to maintain indexes. The import uses it to find duplicate keys before it writes anything. All functions
-are pure. docs/formats/index-key.md describes the format.
+The nodes use this module to maintain indexes, and imports use it to find duplicate keys before writing anything. It
+performs no I/O. docs/formats/index-key.md describes the format.
 
-Each encoded field has a fixed length or a terminator. So fields can follow each other, and no key is the prefix of
-another key of the same index. The record id at the end of a non-unique entry does not change the order.
+Each encoded field has either a fixed length or a terminator. Fields can therefore be concatenated, and no key is a
+prefix of another key in the same index. The record id that is appended in a non-unique index does not change the order.
 """
 
 from __future__ import annotations
@@ -31,28 +31,30 @@ from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, PropertyDefini
 
 @dataclass(frozen=True, slots=True)
 class IndexPlan:
-    """An index that is kept up to date, prepared for computing entries."""
+    """The definition of a maintained index, preprocessed for computing its entries."""
 
     id: int
     name: str
-    # The first bytes of its keys: database id and index id.
+    # The prefix of every key: the database id and the index id.
     prefix: bytes
     # At most one record for each key. The value of an entry is the record id.
     unique: bool
-    # DICTIONARY index: a later record replaces the entry of an earlier one, and is not refused.
+    # Set for a DICTIONARY index, where a duplicate key replaces the existing entry instead of being rejected.
     replaces_duplicates: bool
+    # The next four tuples have one item per indexed field.
     names: tuple[str, ...]
     fields: tuple[KeyField, ...]
+    # Whether the field is indexed by value, by item or by map key (`IndexField.BY_*`).
     by: tuple[int, ...]
     skips_null: tuple[bool, ...]
-    # It is being built, so each removed entry needs a tombstone.
+    # While the index is being built, each removed entry needs a tombstone.
     is_building: bool
-    # Encodes the key from the value. Set only if the index has one field and indexes it by value.
+    # A fast key encoder. Set only if the index has a single field and indexes it by value.
     encode_single: Callable[[Any], bytes] | None = field(default=None, compare=False)
 
     @property
     def list_fields(self) -> int:
-        """The number of fields that have a key for each item of a list or map."""
+        """The number of fields that produce one key per item of a list or map."""
         return sum(mode > IndexField.BY_VALUE for mode in self.by)
 
     def format_entry_key(self, entry: bytes) -> str:
@@ -61,7 +63,7 @@ class IndexPlan:
 
 
 def is_updated_by_writes(index: IndexDefinition) -> bool:
-    """Return whether writes keep an index up to date: it is in use, or it is being built."""
+    """Return whether writes must update an index, because it is in use or is being built."""
     return index.maintained or (index.HasField("build") and not index.build.failure)
 
 
@@ -69,12 +71,12 @@ def check_usable(index: IndexDefinition) -> None:
     """Check that queries can use an index.
 
     Raises:
-        IndexNotBuilt: it is being built, or its build has failed.
-        IndexNotMaintained: only its definition is kept.
+        IndexNotBuilt: the index is still being built, or its build failed.
+        IndexNotMaintained: only the definition of the index is stored, not its entries.
     """
     if index.build.failure:
         error = reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
-        raise reasons.index_not_built(index=index.name, detail=f"its build has failed. {error}".removesuffix("."))
+        raise reasons.index_not_built(index=index.name, detail=f"its build failed. {error}".removesuffix("."))
     if index.HasField("build"):
         raise reasons.index_not_built(index=index.name, detail="it is still being built")
     if not index.maintained:
@@ -106,29 +108,35 @@ def plan_index(database_id: int, index: IndexDefinition) -> IndexPlan:
 def build_index_entries(
     index: IndexPlan, values: tuple[Any, ...], index_by_name: Mapping[str, int], rid_bytes: bytes, record_label: str
 ) -> list[bytes]:
-    """Return the keys of a record in an index, without duplicates.
+    """Return the distinct storage keys of a record's entries in an index.
+
+    Each key consists of the index prefix and the encoded values. A record has several entries if a field is indexed by
+    item or by map key, and none if a field is null and the index ignores nulls.
 
     Args:
-        index: the index.
-        values: the values of the record's indexed fields.
-        index_by_name: the position in `values` by field name.
-        rid_bytes: the record id in bytes; it ends the keys of an index that is not unique.
-        record_label: the record, as errors name it.
+        index: the plan from `plan_index`.
+        values: the values of the record's indexed fields. A missing field is UNSET, and is treated as null.
+        index_by_name: maps each field name to its position in `values`.
+        rid_bytes: the encoded record id, which is appended to the keys of a non-unique index.
+        record_label: identifies the record in error messages.
 
     Raises:
-        InvalidDocument: a value does not fit the key type, or the record has too many entries.
+        InvalidDocument: a value does not match the key type, or the record has too many entries.
     """
     names = index.names
     encode_single = index.encode_single
     suffix = b"" if index.unique else rid_bytes
     try:
         if encode_single is not None:
+            # Fast path: one field, and at most one entry.
             value = values[index_by_name[names[0]]]
             if value is UNSET:
                 value = None
             if value is None and index.skips_null[0]:
                 return []
             return [index.prefix + encode_single(value) + suffix]
+
+        # Each column lists one field's key values, and each row combines them into one entry.
         columns = list_key_columns(index, values, index_by_name)
         rows = _combine_columns(columns)
         if len(columns) == 1:
@@ -141,13 +149,15 @@ def build_index_entries(
         raise InvalidDocument(where=record_label, detail=f"index `{index.name}`: {error}") from None
 
 
+# The first byte of each encoded field, which makes nulls sort before all values.
 NULL = b"\x01"
 VALUE = b"\x02"
-# Greater than all that can follow a field in an entry: the next field, or a record id.
+# Sorts after anything that can follow a field in an entry, which is either the next field or a record id.
 AFTER_PREFIX = b"\xff"
+# The width of each integer type, in bits.
 INTEGERS = {"BYTE": 8, "SHORT": 16, "INTEGER": 32, "LONG": 64, "DATE": 64, "DATETIME": 64}
 FLOATS = frozenset(("FLOAT", "DOUBLE"))
-# JSON has no numbers for these values; a body contains them as strings.
+# JSON cannot represent these values as numbers, so record bodies store them as strings.
 NOT_FINITE = frozenset(("NaN", "Infinity", "-Infinity"))
 KEY_TYPES = frozenset((*INTEGERS, *FLOATS, "BOOLEAN", "DECIMAL", "STRING", "BINARY", "LINK", "ANY"))
 _I64 = struct.Struct(">Q")
@@ -156,29 +166,32 @@ _LINK = struct.Struct(">HQ")
 _SIGN = 1 << 63
 _ALL_BITS = (1 << 64) - 1
 _RID = re.compile(r"#([0-9]{1,5}):([0-9]{1,19})")
-# Versions of Python differ in the padding that they accept. As in 3.11, any padding may follow a complete group.
+# Python versions differ in the padding that they accept. As in 3.11, any padding may follow a complete group.
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=|(?<=.)=*+)?")
 # Longer keys would slow down every comparison. OrientDB has about the same limit.
 MAX_KEY_BYTES = 16_384
 _MAX_EXPONENT = 1 << 40
 _DIGIT_CHARACTERS = bytes.maketrans(bytes(range(10)), b"0123456789")
 _COMPLEMENTS = bytes(reversed(range(256)))
-# The sign and the exponent of a positive 64-bit integer, by its number of digits.
+# The encoded sign and exponent of a positive 64-bit integer, indexed by its number of digits.
 _POSITIVE_HEADERS = tuple(b"\x02" + _I64.pack(digit_count + _SIGN) for digit_count in range(len(str(_SIGN)) + 1))
-# The type tag of a number in a key of type ANY.
+# The type tags in a key of type ANY.
+_UNTYPED_FALSE = b"\x10"
+_UNTYPED_TRUE = b"\x11"
 _UNTYPED_NUMBER = b"\x20"
+_UNTYPED_STRING = b"\x30"
 _TERMINATOR = b"\x00\x00"
-# A string of this many characters is always within the limit, whatever its characters are.
+# A string of up to this many characters always fits within MAX_KEY_BYTES, even at four bytes per character.
 _SHORT_STRING_CHARACTERS = MAX_KEY_BYTES // 4 - 4
 
 
 class InvalidKeyValue(ValueError):
-    """A value does not fit its key type; the message says why."""
+    """A value cannot be encoded as its key type. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyField:
-    """How one field of an index is encoded: OrientDB's name of the key type, and whether case is ignored."""
+    """How one field of an index is encoded: its OrientDB key type, and whether case is ignored."""
 
     key_type: str
     case_insensitive: bool = False
@@ -192,35 +205,39 @@ class KeyInterval(NamedTuple):
 
 
 def encode_key(fields: Sequence[KeyField], values: Sequence[Any]) -> bytes:
-    """Return the key of the given values, one for each field. Values are as in JSON, with decimals as Decimal.
+    """Encode one value per field into a key. The values are JSON values, except that decimals are `Decimal` objects.
 
     Raises:
         InvalidKeyValue: a value does not fit its field's type, or the key is longer than 16 KiB.
     """
     key = b"".join([encode_value(field, value) for field, value in zip(fields, values, strict=True)])
     if len(key) > MAX_KEY_BYTES:
-        raise InvalidKeyValue(f"a key of {len(key)} bytes is over the limit of {MAX_KEY_BYTES}")
+        raise InvalidKeyValue(f"the key is {len(key)} bytes long, which exceeds the limit of {MAX_KEY_BYTES} bytes")
     return key
 
 
 def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
-    """Return `encode_key` for an index of one field, with a fast path for values of the field's own type."""
+    """Return a function that is equivalent to `encode_key` for a single-field index, but faster.
+
+    It encodes the common values of the field's type inline, and falls back to `encode_value` for all other values.
+    """
     key_type = field.key_type
     fields = (field,)
 
     def encode_generic(value: Any) -> bytes:
         key = encode_value(field, value)
-        # `encode_key` raises the error.
+        # Let `encode_key` raise the error for an oversized key.
         return key if len(key) <= MAX_KEY_BYTES else encode_key(fields, (value,))
 
     if key_type in INTEGERS:
-        half = 1 << INTEGERS[key_type] - 1
+        bound = 1 << (INTEGERS[key_type] - 1)
         pack = _I64.pack
 
         def encode_integer(value: Any) -> bytes:
-            return (
-                VALUE + pack(value + _SIGN) if type(value) is int and -half <= value < half else encode_generic(value)
-            )
+            if type(value) is int and -bound <= value < bound:
+                # Adding 2**63 makes negative numbers sort before positive ones when keys are compared as bytes.
+                return VALUE + pack(value + _SIGN)
+            return encode_generic(value)
 
         return encode_integer
     if key_type == "STRING" and not field.case_insensitive:
@@ -244,7 +261,7 @@ def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
 
 
 def encode_value(field: KeyField, value: Any) -> bytes:
-    """Return the encoded value of one field.
+    """Encode one field of a key: a NULL byte, or a VALUE byte followed by the order-preserving encoding of its type.
 
     Raises:
         InvalidKeyValue: the value does not fit the field's type.
@@ -272,10 +289,10 @@ def encode_value(field: KeyField, value: Any) -> bytes:
 
 
 def decode_key(fields: Sequence[KeyField], key: bytes) -> tuple[list[Any], int]:
-    """Return the values of a key, as in JSON, and the length of the key in bytes.
+    """Decode a key into JSON values. Also return the number of bytes consumed, because a record id may follow.
 
     Raises:
-        InvalidKeyValue: the bytes are not a key of these fields.
+        InvalidKeyValue: the bytes are not a valid key for these fields.
     """
     values: list[Any] = []
     offset = 0
@@ -289,9 +306,9 @@ def decode_key(fields: Sequence[KeyField], key: bytes) -> tuple[list[Any], int]:
                 value, offset = _decode_value(field.key_type, key, offset)
                 values.append(value)
             else:
-                raise InvalidKeyValue(f"byte {offset - 1} is neither null nor value")
+                raise InvalidKeyValue(f"expected a null or value tag at byte {offset - 1}")
     except (struct.error, IndexError, ValueError) as error:
-        raise InvalidKeyValue(f"not a key: {error}") from error
+        raise InvalidKeyValue(f"malformed index key: {error}") from error
     return values, offset
 
 
@@ -305,7 +322,7 @@ def format_key(fields: Sequence[KeyField], key: bytes) -> str:
 def _format_value(value: Any) -> str:
     if isinstance(value, list | dict):
         return format_short_repr(value, 60)
-    # The quotes make an empty text visible.
+    # Quotes make an empty string visible.
     text = json.dumps(value, ensure_ascii=False) if isinstance(value, str) else str(value)
     return text if len(text) <= 60 else text[:59] + "…"
 
@@ -317,13 +334,14 @@ def _encode_integer(value: Any, bits: int) -> bytes:
     if not isinstance(value, int) or isinstance(value, bool):
         raise InvalidKeyValue(f"{_format_value(value)} is not an integer")
     if not -(1 << bits - 1) <= value < 1 << bits - 1:
-        raise InvalidKeyValue(f"{_format_value(value)} does not fit {bits} bits")
+        raise InvalidKeyValue(f"{_format_value(value)} is out of range for {bits}-bit integers")
     return _I64.pack(value + _SIGN)
 
 
 def _encode_float(value: Any) -> bytes:
+    """Encode a double in sort order, by inverting all bits of a negative number and only the sign bit of the others."""
     if isinstance(value, str) and value in NOT_FINITE:
-        # As in Java: all NaN are equal, and greater than infinity.
+        # As in Java, all NaNs are equal to each other and greater than infinity.
         bits = _I64.unpack(_F64.pack(float(value)))[0]
         return _I64.pack(bits ^ _ALL_BITS if bits & _SIGN else bits ^ _SIGN)
     if not isinstance(value, int | float | Decimal) or isinstance(value, bool):
@@ -332,9 +350,9 @@ def _encode_float(value: Any) -> bytes:
         # Adding zero turns -0.0 into 0.0. The two are equal, so they must have the same key.
         number = float(value) + 0.0
     except OverflowError as error:
-        raise InvalidKeyValue(f"{_format_value(value)} does not fit a double") from error
+        raise InvalidKeyValue(f"{_format_value(value)} is out of range for a double") from error
     if not math.isfinite(number):
-        raise InvalidKeyValue(f"{_format_value(value)} does not fit a double")
+        raise InvalidKeyValue(f"{_format_value(value)} is out of range for a double")
     bits = _I64.unpack(_F64.pack(number))[0]
     return _I64.pack(bits ^ _ALL_BITS if bits & _SIGN else bits ^ _SIGN)
 
@@ -346,7 +364,12 @@ def _encode_positive_integer(value: int) -> bytes:
 
 
 def _encode_decimal(value: Any) -> bytes:
-    """Encode sign, exponent of the first digit, and digits without trailing zeros; complemented if negative."""
+    """Encode a number of any precision in sort order.
+
+    The first byte is 0 for negative numbers, 1 for zero, and 2 for positive numbers. The magnitude follows: the
+    exponent of the first digit, the digits without trailing zeros, and a terminator. It is complemented for negative
+    numbers, which reverses their order.
+    """
     if isinstance(value, bool) or not isinstance(value, (Decimal, int, float)):
         raise InvalidKeyValue(f"{_format_value(value)} is not a number")
     if type(value) is int and 0 < value < _SIGN:
@@ -355,9 +378,9 @@ def _encode_decimal(value: Any) -> bytes:
         number = value if isinstance(value, Decimal) else Decimal(value)
         negative, digits, exponent = number.as_tuple()
     except (InvalidOperation, ValueError) as error:
-        raise InvalidKeyValue(f"{_format_value(value)} is not a decimal") from error
+        raise InvalidKeyValue(f"{_format_value(value)} is not a valid decimal") from error
     if not isinstance(exponent, int) or abs(exponent) > _MAX_EXPONENT:
-        raise InvalidKeyValue(f"{_format_value(value)} is not a decimal of bounded size")
+        raise InvalidKeyValue(f"{_format_value(value)} is out of range for a decimal")
     text = bytes(digits).translate(_DIGIT_CHARACTERS).lstrip(b"0")
     exponent += len(text)
     text = text.rstrip(b"0")
@@ -369,7 +392,7 @@ def _encode_decimal(value: Any) -> bytes:
 
 def _encode_string(field: KeyField, value: Any) -> bytes:
     if not isinstance(value, str):
-        # OrientDB converts too: it stores a number in a STRING property as text.
+        # OrientDB does the same: it stores a number in a STRING property as a string.
         if isinstance(value, bool):
             value = "true" if value else "false"
         elif isinstance(value, int | float | Decimal):
@@ -392,13 +415,13 @@ def _encode_link(value: Any) -> bytes:
     cluster = int(match[1])
     position = int(match[2])
     if cluster > MAX_CLUSTER_ID or position > MAX_POSITION:
-        raise InvalidKeyValue(f"{value} is not a record id")
+        raise InvalidKeyValue(f"record id {value} is out of range")
     return _LINK.pack(cluster, position)
 
 
 def _decode_base64(value: Any) -> bytes:
     if not isinstance(value, str) or _BASE64.fullmatch(value) is None:
-        raise InvalidKeyValue(f"{_format_value(value)} is not base64")
+        raise InvalidKeyValue(f"{_format_value(value)} is not a valid base64 string")
     digits = value.rstrip("=")
     return base64.b64decode(digits + "=" * (-len(digits) % 4))
 
@@ -407,20 +430,26 @@ def _encode_untyped(field: KeyField, value: Any) -> bytes:
     if type(value) is int:
         return _UNTYPED_NUMBER + _encode_decimal(value)
     if isinstance(value, bool):
-        return b"\x11" if value else b"\x10"
+        return _UNTYPED_TRUE if value else _UNTYPED_FALSE
     if isinstance(value, int | float | Decimal):
         return _UNTYPED_NUMBER + _encode_decimal(value)
     if isinstance(value, str):
-        return b"\x30" + _encode_string(field, value)
-    raise InvalidKeyValue("an object or a list cannot be a key")
+        return _UNTYPED_STRING + _encode_string(field, value)
+    raise InvalidKeyValue("an object or a list cannot be used as an index key")
 
 
 def _decode_value(key_type: str, key: bytes, offset: int) -> tuple[Any, int]:
+    """Decode the non-null value that starts at `offset` in a key. Return the value and the offset that follows it.
+
+    Index keys are encoded so that byte order matches value order: integers are offset by 2**63, positive floats have
+    their sign bit flipped, and negative floats have all bits flipped.
+    """
     if key_type in INTEGERS:
         return _I64.unpack_from(key, offset)[0] - _SIGN, offset + 8
     if key_type in FLOATS:
         bits = _I64.unpack_from(key, offset)[0]
-        return _F64.unpack(_I64.pack(bits ^ _SIGN if bits & _SIGN else bits ^ _ALL_BITS))[0], offset + 8
+        ieee_bits = bits ^ _SIGN if bits & _SIGN else bits ^ _ALL_BITS
+        return _F64.unpack(_I64.pack(ieee_bits))[0], offset + 8
     if key_type == "LINK":
         cluster, position = _LINK.unpack_from(key, offset)
         return f"#{cluster}:{position}", offset + _LINK.size
@@ -430,18 +459,27 @@ def _decode_value(key_type: str, key: bytes, offset: int) -> tuple[Any, int]:
         return _decode_decimal(key, offset)
     if key_type in ("STRING", "BINARY"):
         raw, offset = _read_until_terminator(key, offset)
-        return raw.decode() if key_type == "STRING" else base64.b64encode(raw).decode(), offset
+        text = raw.decode() if key_type == "STRING" else base64.b64encode(raw).decode()
+        return text, offset
+
+    # A value of type ANY starts with a type tag.
     tag = key[offset]
-    if tag in (0x10, 0x11):
-        return tag == 0x11, offset + 1
-    return _decode_decimal(key, offset + 1) if tag == 0x20 else _decode_value("STRING", key, offset + 1)
+    if tag == _UNTYPED_FALSE[0]:
+        return False, offset + 1
+    if tag == _UNTYPED_TRUE[0]:
+        return True, offset + 1
+    if tag == _UNTYPED_NUMBER[0]:
+        return _decode_decimal(key, offset + 1)
+    return _decode_value("STRING", key, offset + 1)
 
 
 def _decode_decimal(key: bytes, offset: int) -> tuple[Decimal, int]:
+    """Reverse `_encode_decimal`. Return the number and the offset that follows it."""
     sign = key[offset]
     if sign == 1:
         return Decimal(0), offset + 1
     flip = 0xFF if sign == 0 else 0
+    # Skip the sign byte and the 8-byte exponent. The terminator is a zero byte, complemented if the number is negative.
     end = key.index(flip, offset + 9)
     magnitude = bytes(b ^ flip for b in key[offset + 1 : end])
     digits = magnitude[8:].decode()
@@ -458,7 +496,7 @@ def _read_until_terminator(key: bytes, offset: int) -> tuple[bytes, int]:
         end += 2
 
 
-# Database id and index id: the first bytes of each key in the column family `indexes`; docs/formats/index-key.md.
+# The database id and index id, which prefix each key in the `indexes` column family. See docs/formats/index-key.md.
 _PREFIX = struct.Struct(">II")
 # An index on two lists has one entry for each pair of items, so one record could have any number of entries.
 MAX_ENTRIES = 100_000
@@ -470,10 +508,10 @@ MAX_ENTRIES_BYTES = 16 << 20
 def list_key_columns(
     index: IndexPlan, values: tuple[Any, ...], index_by_name: Mapping[str, int]
 ) -> list[Sequence[Any]]:
-    """Return the values of each field of an index. A record has a key for each combination of them.
+    """Return the values to index for each field. The record gets one key for each combination of these values.
 
     Raises:
-        InvalidKeyValue: a field that is indexed by item is no list or map.
+        InvalidKeyValue: a field that is indexed by item is not a list or a map.
     """
     columns = []
     for i, name in enumerate(index.names):
@@ -484,7 +522,7 @@ def list_key_columns(
 
 def _combine_columns(columns: list[Sequence[Any]]) -> Iterator[tuple[Any, ...]]:
     if math.prod(map(len, columns)) > MAX_ENTRIES:
-        raise InvalidKeyValue(f"it has more than {MAX_ENTRIES} entries")
+        raise InvalidKeyValue(f"the record would produce more than {MAX_ENTRIES} entries")
     return itertools.product(*columns)
 
 
@@ -493,7 +531,7 @@ def _limit_total_bytes(keys: Iterator[bytes]) -> Iterator[bytes]:
     for key in keys:
         size += len(key)
         if size > MAX_ENTRIES_BYTES:
-            raise InvalidKeyValue(f"its entries have more than {MAX_ENTRIES_BYTES} bytes together")
+            raise InvalidKeyValue(f"the record's entries would total more than {MAX_ENTRIES_BYTES} bytes")
         yield key
 
 
@@ -505,11 +543,11 @@ def _extract_key_values(value: Any, mode: int) -> Sequence[Any]:
             return value
         if isinstance(value, dict):
             return [item for name, item in value.items() if not name.startswith("@")]
-        raise InvalidKeyValue("an index by item needs a list or a map")
+        raise InvalidKeyValue("a field that is indexed by item must be a list or a map")
     if mode == IndexField.BY_MAP_KEY:
         if isinstance(value, dict):
             return [name for name in value if not name.startswith("@")]
-        raise InvalidKeyValue("an index by map key needs a map")
+        raise InvalidKeyValue("a field that is indexed by map key must be a map")
     return (value,)
 
 
@@ -519,7 +557,7 @@ _LINKS = frozenset(("LINKLIST", "LINKSET", "LINKBAG", "LINKMAP"))
 
 
 def fill_index_field_defaults(index_field: IndexField, property_definition: PropertyDefinition | None) -> None:
-    """Set the missing parts of the definition: how the field is indexed, its key type, and its collation."""
+    """Fill in an index field's indexing mode, key type and collation from its property, where they are not set."""
     property_type = to_upper_case(property_definition.type) if property_definition else ""
     if index_field.by == IndexField.BY_UNSPECIFIED:
         index_field.by = IndexField.BY_VALUE

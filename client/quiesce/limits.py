@@ -1,4 +1,8 @@
-"""Limits that both ends of a connection must know. Their comments appear in docs/reference/internal-limits.md."""
+"""Size, count and time limits that clients and servers share, and their gRPC options.
+
+The limits bound the memory and time that one request or caller can consume. Each value is a maximum unless its comment
+says otherwise. The comments are published in docs/reference/internal-limits.md.
+"""
 
 from __future__ import annotations
 
@@ -8,160 +12,167 @@ from quiesce.v1.records_pb2 import Operation
 
 MEBIBYTE = 1 << 20
 
-# The body of a record. OrientDB has no limit, but a log entry must fit into a message, and a message into memory.
+# Size of a record body. OrientDB has no limit, but a log entry must fit in a message, and a message in memory.
 RECORD_BYTES = 8 * MEBIBYTE
-# All bodies of one batch together.
+# Total size of the record bodies in one batch.
 BATCH_BYTES = 16 * MEBIBYTE
-# The operations of one batch. Each record of a fill counts as one.
+# Operations per batch. Each record in a `Fill` operation counts as one.
 BATCH_OPERATIONS = 10_000
-# The budget of a write with several operations, in units of work. The next two limit the index keys of one record,
-# which is all that a single operation must obey. Its old keys may need more than new ones, because indexes can be
-# added. All three are rules of the replicated state: a change needs a new level.
+# Estimated cost of a write with several operations, in units of work. This limit is part of the replicated state
+# machine, so changing it requires a new cluster level.
 WRITE_WORK = 900_000_000
+# Cost of one record's new index keys, and of its already stored keys. These are the only work limits for a single
+# operation. Stored keys may cost more, because indexes can be added later. Changing either requires a new level.
 RECORD_KEYS_WORK = 1_000_000_000
 STORED_KEYS_WORK = 1_100_000_000
-# The budget of a schema change, and the limit for the price of a definition. It is such a rule, too.
+# Cost of a schema change, and of a whole database definition. Changing it requires a new cluster level.
 SCHEMA_CHANGE_WORK = WRITE_WORK
-# The work of one user's writes that may be in the log, ahead of the leader's apply.
+# Cost of one user's writes that are in the log, but that the leader has not applied yet.
 UNAPPLIED_WORK = WRITE_WORK
-# Seconds for which the leader delays a proposal of a user who keeps the apply busy.
+# Seconds that the leader delays a proposal from a user whose writes keep the state machine busy.
 APPLY_DELAY_S = 5
-# A node is not ready if it has committed entries, and has applied none for this many seconds.
+# A node reports that it is not ready if committed entries are waiting and none was applied for this many seconds.
 APPLY_STALL_S = 10
-# Seconds for which a user's running stream continues while the cluster cannot confirm its token.
+# Seconds that an open stream may continue while the cluster cannot revalidate the user's token.
 STREAM_GRACE_S = 600
-# The bytes of a file that a client may send before the coordinator confirms them.
+# Flow control window for file uploads: the bytes that a client may send before the coordinator acknowledges them.
 WINDOW_BYTES = 4 * MEBIBYTE
-# One gRPC message: a full batch with its overhead.
+# Size of a gRPC message. It allows for a full batch plus overhead.
 MESSAGE_BYTES = 24 * MEBIBYTE
-# The record ids of one get, and the keys of one lookup.
+# Record ids per `Get`, and keys per `Lookup`.
 GET_IDS = 10_000
-# One call of `ReadRanges`: its ranges, and the entries of its answer.
+# Ranges per `ReadRanges` request, and index entries per response.
 INDEX_RANGES = 1_000
 INDEX_PAGE_ENTRIES = 10_000
-# The entries of indexes that one query keeps in memory. With more, it scans the class.
+# Index entries that a query keeps in memory. Above this limit, the query scans the class instead.
 INDEX_CANDIDATES = 100_000
-# The requests in one call of `Combine`.
+# Requests per `Combine` call.
 BATCHED_REQUESTS = 128
-# Requests of one client that are on their way: reads, and as many changes. If a client sent more after a pause of the
-# cluster, their time would be over before it could read the answers, and it would repeat all of them for ever.
+# In-flight requests per client, counted separately for reads and writes. If a client sent more after a cluster pause,
+# they would time out before it could read the responses, and it would retry all of them forever.
 CLIENT_REQUESTS = 1_024
-# The answer to one get or lookup in such a call. It needs no place among the large answers, which others may hold.
+# Response size of a get or lookup within `Combine`. Such a small response never needs a LARGE_RESPONSES slot, which
+# other callers may be holding.
 BATCHED_RESPONSE_BYTES = 32 << 10
-# The records of one get. A lookup stops at this size, and reports that its answer is truncated.
+# Total size of the records returned by one get. A lookup stops at this size, and marks its response as truncated.
 READ_RESPONSE_BYTES = 16 * MEBIBYTE
-# The processor seconds after which a get, a lookup or a page of ranges ends, as it does at its size.
-READ_PROCESSOR_S = 1
-# Seconds until an open view of the store ends, even if it is in use. An open view keeps deleted data on the disk.
+# CPU seconds for a get, a lookup or a `ReadRanges` page. Reaching this limit has the same effect as the size limit.
+READ_CPU_S = 1
+# Lifetime of a view in seconds, even if it is in use, because an open view keeps deleted data on disk.
 VIEW_S = 24 * 3_600
-# Reads of snapshots through a coordinator: calls that run at the same time for each repository, the seconds for one,
-# and the size at which its answer ends. Also the databases whose page tables a coordinator keeps in memory.
+# Concurrent snapshot reads through a coordinator, per repository.
 SNAPSHOT_READS = 6
+# Timeout in seconds, and response size, of one snapshot read.
 SNAPSHOT_READ_S = 45
 SNAPSHOT_READ_BYTES = 4 * MEBIBYTE
+# Snapshot databases whose page tables a coordinator caches in memory.
 OPEN_SNAPSHOT_DATABASES = 4
-# The changed records of one database that a coordinator reads for one time between snapshots. They go into a temporary
-# file.
+# Size of the changed records that a coordinator loads to serve one database at a point in time between snapshots.
+# They are stored in a temporary file.
 SERVED_CHANGES_BYTES = 2048 * MEBIBYTE
-# The pages with records in one snapshot. A backup of more pages is refused before it uploads anything.
+# Record pages per snapshot. A larger backup is rejected before it uploads anything.
 SNAPSHOT_PAGES = 2_000_000
-# Any message to a client that sets no `max_response_bytes`. gRPC clients refuse larger ones by default.
+# Message size for clients that do not set `max_response_bytes`. gRPC clients reject larger messages by default.
 RESPONSE_BYTES = 4 * MEBIBYTE
 
-# The databases of one cluster, the definition of one database, and all definitions together: a list of all databases is
-# one message.
+# Databases per cluster.
 DATABASES = 1_000
+# Size of one database definition, and of all definitions together. The list of databases must fit in one message.
 DEFINITION_BYTES = 8 * MEBIBYTE
 DEFINITIONS_BYTES = 16 * MEBIBYTE
-# The dropped and replaced databases whose next record ids the cluster remembers for recoveries, and their bytes.
-# Both are rules of the replicated state: a change needs a new level.
+# Dropped or replaced databases whose used record ids the cluster tracks for later recoveries, and the size of that
+# list. Changing either limit requires a new cluster level.
 FORMER_DATABASES = 100
 FORMER_DATABASES_BYTES = MEBIBYTE
-# The memory that the archiver may reserve. A child whose work grows with the store gets the machine's, if that is more.
+# Memory limit of the archiver. Child processes whose work grows with the store may use the machine's total memory, if
+# that is larger.
 CHILD_MEMORY_BYTES = 4_096 * MEBIBYTE
-# Recoveries that run at the same time, and as many dry runs. The memory and the seconds for the process of each.
+# Concurrent recoveries. Dry runs are counted separately, with the same limit.
 RECOVERIES = 4
+# Memory limit, and timeout in seconds, of each recovery process.
 RECOVERY_MEMORY_BYTES = 2_048 * MEBIBYTE
 RECOVERY_S = 24 * 3_600
-# Seconds for which a coordinator keeps an uploaded snapshot file that no job has taken.
+# Seconds that a coordinator keeps an uploaded snapshot file if no job uses it.
 UPLOAD_S = 3_600
-# The users of one cluster, the tokens of one user, and the databases that a user can be limited to. Every node keeps
-# them in memory.
+# Users per cluster, tokens per user, and databases in a user's access list. Every node keeps these in memory.
 USERS = 1_000
 TOKENS = 100
 USER_DATABASES = 100
-# The assertions of one restore drill, the seconds for each, and the memory of the process that checks them.
+# Assertions per restore drill.
 ASSERTIONS = 20
+# Timeout in seconds for each assertion, and the memory limit of the process that checks them.
 ASSERTION_S = 1_800
 ASSERTION_MEMORY_BYTES = 2_048 * MEBIBYTE
-# Retention keeps a snapshot that is not copied yet until it is this many days old.
+# Retention keeps a snapshot that has not been copied yet until it is this many days old.
 COPY_WAIT_DAYS = 7
-# The entries in each chain of the audit log, and the days for which they are kept.
+# Entries per audit log chain, and their retention period in days.
 AUDIT_ENTRIES = 100_000
 AUDIT_DAYS = 90
-# The entries of one user in a chain. Further ones go to the chain `overflow`.
+# Entries per user in a chain. Additional entries go to the `overflow` chain.
 AUDIT_USER_ENTRIES = 10_000
-# The entries that a daemon keeps while the cluster has no leader, and the kinds of refused calls that it counts apart
-# for each user.
+# Audit entries that a daemon buffers while the cluster has no leader.
 AUDIT_PENDING_ENTRIES = 1_000
+# Kinds of rejected calls that a daemon counts separately for each user. Additional kinds share one audit entry.
 AUDIT_SOURCES = 100
-# Equal scans, or reads of a snapshot, share one entry of the audit log for this many seconds.
+# Identical scans or snapshot reads within this many seconds share one audit entry.
 AUDIT_REPEAT_S = 3_600
-# The regular expression of a property counts as this many bytes of the definition.
+# Each regular expression constraint counts as this many bytes towards the size of the database definition.
 PATTERN_BYTES = 8 << 10
-# The work of compiling all regular expressions of a database, a request or a query. A step takes up to 10 ns.
+# Steps for compiling all regular expressions in a database, a request or a query. A step takes up to 10 ns.
 PATTERN_STEPS = 50_000_000
-# Existing records that one log entry adds to new indexes. Each takes 3 to 6 µs on every node, and
-# writes wait meanwhile.
+# Existing records that one log entry may add to new indexes. Each record blocks writes for 3 to 6 µs on every node.
 INDEX_BUILD_BATCH_RECORDS = 2_000
-# One step of the recovery of a large part: its records, and their bytes. Other writes wait while a step is applied.
+# Records and bytes per step of a large partial recovery. Other writes wait while a step is applied.
 RECOVERY_STEP_RECORDS = 1_000
 RECOVERY_STEP_BYTES = 4 * MEBIBYTE
-# How often the recovery of a part tries one write, if other clients change its records.
+# Attempts for each write of a partial recovery, if other clients modify the records concurrently.
 RECOVERY_WRITE_ATTEMPTS = 30
-# The result of a part lists so many skipped records. The cluster stores them with the job.
+# Skipped records that are listed in the result of a partial recovery. The cluster stores the list with the job.
 RECOVERY_LISTED_SKIPS = 1_000
-# The unique keys that pass from one record to another in a part that needs several writes. Each takes about 700 bytes.
+# Unique keys that may move from one record to another in a multi-step partial recovery. Each takes about 700 bytes.
 RECOVERY_KEY_HANDOVERS = 200_000
-# The change log: its default size on a large disk, and its size after full disks have refused writes for 30 s.
+# Default size of the change log on a large disk.
 CHANGE_LOG_BYTES = 8_192 * MEBIBYTE
+# Size to which the change log is trimmed after full disks have blocked writes for 30 s.
 CHANGE_LOG_FULL_DISK_BYTES = 16 * MEBIBYTE
-# What one command may add to the change log, and the keys of DICTIONARY indexes in that. A change file must hold it
-# together with earlier changes. Both are rules of the replicated state: a change needs a new level.
+# Bytes that one command may add to the change log: in total, and for DICTIONARY index keys. The change must fit in a
+# change file together with earlier changes. Changing either limit requires a new cluster level.
 CHANGE_BYTES = 96 * MEBIBYTE
 CHANGE_KEYS_BYTES = 64 * MEBIBYTE
-# Seconds for which the change log keeps archived changes, for watches.
+# Seconds that already archived changes stay in the change log, so that watches can read them.
 CHANGE_LOG_KEPT_S = 3_600
-# The watches of clients at one node.
+# Client watches per node.
 WATCHES = 32
-# The statements of one undo.
+# Statements per undo.
 UNDO_STATEMENTS = 10_000
-# The dry run of an undo lists so many later written records that the statement has not touched.
+# Records that an undo dry run lists because they were written later, although the statement did not touch them.
 UNDO_OTHER_RECORDS = 10_000
-# The statements or versions in one answer of the history.
+# Statements or record versions per history response.
 HISTORY_ENTRIES = 10_000
-# The classes, the fields of a class, and the edits of the schema that the history names for one statement.
+# Classes, fields per class, and schema edits that the history lists for one statement.
 HISTORY_NAMES = 10
-# The old and new values that a node compares to name the fields of one write. They take a few milliseconds.
+# Old and new values that a node compares to find the fields that a write changed. This takes a few milliseconds.
 HISTORY_COMPARED_VALUES = 5_000
-# How long history and undo wait until the archive has the latest changes.
+# Seconds that history and undo wait for the latest changes to be archived.
 ARCHIVE_WAIT_S = 15
-# A Parquet export: the properties of a class that get a column, and the sizes at which a row group and a file end.
+# Properties per class that get their own column in a Parquet export.
 PARQUET_COLUMNS = 1_000
+# Sizes at which a Parquet export starts a new row group, and a new file.
 PARQUET_ROW_GROUP_BYTES = 16 * MEBIBYTE
 PARQUET_FILE_BYTES = 64 * MEBIBYTE
-# The id of a request that can be repeated safely.
+# Length of a request id, the idempotency key that makes a retry safe.
 REQUEST_ID_CHARACTERS = 100
 
-# Client sessions, and the outcomes that are kept for repeated writes: for one session, and for all.
+# Client sessions per cluster.
 SESSIONS = 65_536
+# Write results that are stored to deduplicate retries: the number per session, the total number, and the total size.
 SESSION_OUTCOMES = 1_024
 OUTCOMES = 262_144
 OUTCOMES_BYTES = 256 * MEBIBYTE
 
-# --- limits of a single request, checked before its handler runs
+# --- per-request limits, checked before the handler runs
 
-# The size of a request, for methods that are not in REQUEST_BYTES_BY_METHOD.
+# Request size for methods that are not listed in REQUEST_BYTES_BY_METHOD.
 REQUEST_BYTES = MEBIBYTE // 4
 # Methods whose requests carry data.
 REQUEST_BYTES_BY_METHOD = {
@@ -177,133 +188,138 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Query/Select": MEBIBYTE,
     "/quiesce.v1.Query/Command": MEBIBYTE,
 }
-# The characters of one text in such a request: a name, an address, a reason. Answers, errors and logs repeat the text.
+# Length of a string, such as a name or an address, in a request that carries no data. The limit is needed because
+# responses, errors and logs repeat these strings.
 REQUEST_TEXT = 4_096
-# The values of fields in one request, at all levels. An empty value takes 2 bytes on the wire and a hundred in memory.
+# Field values per request, including nested ones. An empty value takes 2 bytes on the wire, but 100 in memory.
 REQUEST_ELEMENTS = 250_000
 
-# --- limits of a whole server. Most are the capacities of pools, which callers share: `quiesce_core.server.shares`
+# --- per-server limits. Most are the capacities of pools that callers share: see `quiesce_core.server.shares`
 
-# Open files that are reserved for the store, the log, other nodes and child processes. Connections get the rest.
+# File descriptors reserved for the store, the log, peers and child processes. Client connections may use the rest.
 RESERVED_FILES = 768
-# Connections. Further ones are closed at once. The number is lower if few files may be open.
+# Open connections. Additional ones are closed immediately. A low limit on open files reduces this number.
 CONNECTIONS = 2_048
 # Connections to the metrics port.
 METRICS_CONNECTIONS = 128
-# Calls of one connection. The caller's gRPC delays further calls. So one connection cannot use up OPEN_CALLS.
+# Concurrent calls per connection, so that one connection cannot exhaust OPEN_CALLS. The gRPC client queues the rest.
 CONNECTION_CALLS = 512
-# Calls that are open at the same time, for all services without a limit of their own.
+# Concurrent calls, across all services that have no limit of their own.
 OPEN_CALLS = 4_096
-# Calls with an unknown token, while the cluster is asked about it.
+# Calls that are waiting for the cluster to validate an unknown token.
 TOKEN_CHECKS = 128
-# Passwords that are hashed at the same time, each in 64 MiB of memory. And the same including those that wait.
+# Concurrent password hash computations. Each needs 64 MiB of memory.
 PASSWORD_HASHES = 2
+# Concurrent logins, including those that are waiting for their password to be hashed.
 LOG_INS = 20
-# Seconds until the request of a caller without a token must have arrived.
-STRANGER_REQUEST_S = 5
-# The requests that calls of `Combine` carry at the same time.
+# Timeout in seconds for receiving a request from an unauthenticated caller.
+UNAUTHENTICATED_REQUEST_S = 5
+# Total requests in all open `Combine` calls.
 OPEN_BATCHED_REQUESTS = 16_384
-# Requests that are read at the same time. Further ones wait in the callers' gRPC. Each may take MESSAGE_BYTES.
+# Requests that are received concurrently, each of up to MESSAGE_BYTES. Additional requests wait in the gRPC clients.
 RECEIVE_SLOTS = 12
-# The same for one connection, so that a few connections cannot take all places with requests that never come.
+# Receive slots per connection, so that a few connections cannot occupy all slots with requests that never arrive.
 RECEIVE_SLOTS_PER_CONNECTION = 2
-# The same for connections that recently had a late request, so that they do not delay the others.
+# Receive slots for connections that recently sent a late request, so that they do not delay other connections.
 RECEIVE_SLOTS_SUSPECT = 4
-# Late requests: they are large, the network is slow, or they never come.
+# Concurrent late requests. A request is late if it does not arrive with its call, because it is large, the network is
+# slow, or the client never sends it.
 LATE_REQUESTS = 6
-# Calls that stream requests and are open at the same time: imports and reflection.
+# Concurrent client-streaming calls, such as imports and reflection.
 REQUEST_STREAMS = 14
-# The memory that a server may need for all requests that have not fully arrived.
+# Total memory that a server may need for partially received requests.
 REQUESTS_MEMORY = 1_024 * MEBIBYTE
-# The requests of all open calls, except for small ones.
+# Total request size of all open calls. Small requests are not counted.
 OPEN_REQUESTS_BYTES = 256 * MEBIBYTE
-# Answers to reads of more than a quarter of a mebibyte, from their creation until they are sent.
+# Read responses larger than 256 KiB that are being built or sent.
 LARGE_RESPONSES = 6
-# All answers that are being sent, except for small ones. Each takes three times its size during this time.
+# Total size of the responses that are being sent, excluding small ones. Each needs three times its size in memory.
 IN_FLIGHT_RESPONSES_BYTES = 96 * MEBIBYTE
 
 # --- the internal port of a node
 
-# Connections, from before their TLS handshake.
+# Peer connections, including those that have not completed the TLS handshake.
 PEER_CONNECTIONS = 128
-# The first message of a connection. Seconds until it must have arrived, including the TLS handshake.
+# Size of the first message on a connection, and the timeout in seconds for receiving it, including the TLS handshake.
 PEER_HELLO_BYTES = 4 << 10
 PEER_HELLO_S = 10
-# Seconds from the first byte of a message to its last.
+# Timeout in seconds for receiving a message, measured from its first byte.
 PEER_FRAME_S = 30
-# Messages of more than a mebibyte that are received at the same time. Each may take MESSAGE_BYTES.
+# Messages larger than 1 MiB that are received concurrently. Each may be up to MESSAGE_BYTES.
 PEER_LARGE_FRAMES = 4
-# Seconds without a sign of life after which a connection is given up.
+# A connection is closed if the peer is unresponsive for this many seconds.
 PEER_SILENCE_S = 10
 
 # --- OrientDB's HTTP interface, `quiesce web`
 
-# The capacities of pools, which callers share fairly: connections, open requests, passwords that are being checked.
+# Concurrent connections, requests and password checks. Callers share each of these pools fairly.
 HTTP_CONNECTIONS = 512
 HTTP_REQUESTS = 256
 HTTP_LOG_INS = 8
-# Seconds for which a request waits for a slot.
+# Seconds that a request waits for a free slot.
 HTTP_WAIT_S = 30
-# Seconds until the header of a request has arrived, its body, and until the answer is sent.
+# Timeouts in seconds for receiving the request headers, for receiving the body, and for the whole request.
 HTTP_HEADER_S = 10
 HTTP_BODY_S = 30
 HTTP_REQUEST_S = 120
-# A request without a user: the seconds until its answer is sent, and its body.
-HTTP_STRANGER_S = 20
-HTTP_STRANGER_BYTES = 16 << 10
-# The header and the body of a request.
+# Timeout in seconds, and body size, of an unauthenticated request.
+HTTP_UNAUTHENTICATED_S = 20
+HTTP_UNAUTHENTICATED_BYTES = 16 << 10
+# Size of the request headers, and of the request body.
 HTTP_HEADER_BYTES = 64 << 10
 HTTP_BODY_BYTES = RECORD_BYTES
-# One answer, except for exports.
+# Response size, except for exports.
 HTTP_RESPONSE_BYTES = 32 * MEBIBYTE
-# The bodies and answers of all open requests together. A byte of a body counts 32 times: decoded JSON is larger.
+# Total memory for the bodies and responses of open requests. A body counts as 32 times its size, because decoded JSON
+# is much larger.
 HTTP_MEMORY_BYTES = 512 * MEBIBYTE
-# Statements that run at the same time, for HTTP and gRPC together. Further ones wait.
+# Concurrent SQL statements, for HTTP and gRPC combined. Additional statements are queued.
 HTTP_STATEMENTS = 8
-# Seconds for one statement, and all memory that Python holds for it.
+# Timeout in seconds, and Python memory limit, of one statement.
 HTTP_STATEMENT_S = 60
 HTTP_STATEMENT_BYTES = 256 * MEBIBYTE
-# Exports and imports that run at the same time, and seconds for each. Further ones wait.
+# Concurrent imports and exports, and the timeout in seconds for each. Additional ones are queued.
 HTTP_IMPORTS_EXPORTS = 3
 HTTP_IMPORT_EXPORT_S = 3_600
-# The file of an import.
+# Size of an imported file.
 HTTP_IMPORT_BYTES = 4_096 * MEBIBYTE
-# Sessions, and the seconds until an unused one ends.
+# Open sessions, and their idle timeout in seconds.
 HTTP_SESSIONS = 10_000
 HTTP_SESSION_S = 300
-# For each answer to the status page.
+# Timeout in seconds for a request from the status page.
 STATUS_REQUEST_S = 20
-# The conditions that it shows, the backups and the policies in its calendar, and the snapshots in its table.
+# Conditions, backups in the calendar, snapshots, and policies in the calendar that the status page shows.
 STATUS_CONDITIONS = 500
 STATUS_JOBS = 1_000
 STATUS_SNAPSHOTS = 1_000
 STATUS_POLICIES = 50
-# The backups in its list of jobs.
+# Backups in the job list of the status page.
 STATUS_RECENT_JOBS = 20
-# For its chart, a node remembers the number of requests in each of this many seconds.
+# Seconds of request rate history that a node keeps for the chart on the status page.
 REQUEST_RATE_S = 3_600
-# The rows of a query in it, and the vertices of a graph.
+# Query result rows, and graph vertices, that the status page shows.
 STATUS_ROWS = 1_000
 STATUS_VERTICES = 300
-# The records of a class, and the changes of the schema, that it shows for a comparison with a snapshot.
+# Records per class, and schema changes, that the status page shows in a comparison with a snapshot.
 STATUS_DIFFERENCES = 50
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES),
     ("grpc.max_send_message_length", MESSAGE_BYTES),
-    # A suspended process keeps its connections open. This is detected after at most 10 s: a ping every 5 s, and 5 s for
-    # its answer. gRPC ignores keepalive_timeout_ms as long as ping_timeout_ms has its default of a minute.
+    # A suspended process keeps its connections open. Pings detect this within 10 s: one is sent every 5 s, and times
+    # out after 5 s. gRPC ignores keepalive_timeout_ms while ping_timeout_ms is at its default of one minute.
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    # A peer that returns must be found soon. By default the back-off grows to two minutes.
+    # Reconnect quickly when a server comes back. By default, the backoff grows to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # This is also the time limit for one connection attempt: on a busy machine 100 ms are too short.
+    # This is also the timeout for one connection attempt, and 100 ms is too short on a busy machine.
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # On Kubernetes, a restarted pod has a new address under its old name. By default gRPC asks for it only every 30 s.
+    # On Kubernetes, a restarted pod keeps its name but gets a new IP address. By default, gRPC resolves a name at
+    # most once every 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # If the server closes an idle connection, gRPC prints "Got goaway" into the application's output. So the client
     # closes it first. That takes up to twice this time, and the server's `max_connection_idle_ms` has a jitter of 10 %.
@@ -313,26 +329,28 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
 SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES),
     ("grpc.max_send_message_length", MESSAGE_BYTES),
-    # If a client disappears from the network during a scan, TCP notices nothing, because no data is in flight. Without
-    # these pings the scan would keep its place and its view of the store for hours. A client that is only suspended is
-    # disconnected after a minute.
+    # If a client drops off the network during a scan, TCP does not detect it, because no data is in flight. Without
+    # these pings, the scan would hold its slot and its view of the store for hours. A client that is only suspended
+    # is disconnected after a minute.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     ("grpc.http2.max_ping_strikes", 0),
-    # Data that arrives with a call before it is read. Without these options it can grow to megabytes for each call.
+    # Limit the data that gRPC buffers before a handler reads it. The buffer could otherwise grow to megabytes per
+    # call.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 64 << 10),
-    # gRPC would unpack a request before its size is checked. Now the intake gets it packed, and refuses it.
+    # By default, gRPC decompresses a request before its size is checked. With this option, our server receives the
+    # compressed bytes and rejects them.
     ("grpc.per_message_decompression", 0),
     ("grpc.max_concurrent_streams", CONNECTION_CALLS),
-    # Calls that arrived while the event loop was busy. Above the first number gRPC cancels some of them at random, from
-    # any caller. Its default is 1,000.
+    # The backlog of calls that arrive while the event loop is busy. Above the soft limit, which defaults to 1,000,
+    # gRPC cancels calls at random, regardless of the caller.
     ("grpc.server.max_pending_requests", OPEN_CALLS),
     ("grpc.server.max_pending_requests_hard_limit", 2 * OPEN_CALLS),
-    # Idle connections are closed, because other clients and peers may need their places. gRPC reconnects for a call.
+    # Close idle connections to free their slots for other clients and peers. gRPC reconnects on the next call.
     ("grpc.max_connection_idle_ms", 60_000),
     ("grpc.server_handshake_timeout_ms", 10_000),
     # Otherwise two daemons on one port would share its connections without an error.
@@ -341,9 +359,9 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
 
 
 def count_operations(batch: Sequence[Operation]) -> int:
-    """Return the number of operations that BATCH_OPERATIONS limits. Each record of a fill counts as one.
+    """Return the number of operations that BATCH_OPERATIONS limits. Each record in a `Fill` counts as one.
 
-    If the batch itself already exceeds the limit, this is the length of the batch.
+    If the length of the batch already exceeds the limit, it is returned without examining the operations.
     """
     count = len(batch)
     if count <= BATCH_OPERATIONS:

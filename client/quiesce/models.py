@@ -33,7 +33,7 @@ from quiesce.v1 import users_pb2
 
 
 class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], message=retention_pb2.ApplyRetentionResponse):
-    """If the answer would have more than 4 MiB, `decisions` is missing; if necessary, `refused` and `removed` too.
+    """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `rejected` and `removed`.
 
     Attributes:
         decisions: ``list[RetentionDecision]``.
@@ -54,9 +54,10 @@ class ArchiveCursor(Model[changes_pb2.ArchiveCursor], message=changes_pb2.Archiv
 
     Attributes:
         position: ``str | None``.
-        time: ``datetime | None``. The standby has all changes before this time on the clocks of the primary.
-        file_number: ``int``. The number and the digest of the last change file that is completely applied. Empty
-            digest: there is none yet.
+        time: ``datetime | None``. The standby has applied all changes before this time. The time is based on the
+            primary's clocks.
+        file_number: ``int``. The number and digest of the last fully applied change file. The digest is empty if there
+            is none yet.
         file_digest: ``str``.
     """
 
@@ -72,7 +73,7 @@ class ArchiveRange(Model[recovery_job_pb2.ArchiveRange], message=recovery_job_pb
     Attributes:
         timeline_id: ``str``.
         after: ``str | None``.
-        until: ``str | None``. Not set: up to the end of the archive.
+        until: ``str | None``. If unset, the range extends to the end of the archive.
     """
 
     timeline_id: str
@@ -81,8 +82,8 @@ class ArchiveRange(Model[recovery_job_pb2.ArchiveRange], message=recovery_job_pb
 
 
 class Assertion(Model[drill_job_pb2.Assertion], message=drill_job_pb2.Assertion):
-    """A query that a drill runs on the restored data. The drill fails unless it returns at least one row, and nothing
-    but the value true. Callers with RIGHT_MONITOR see the query and whether it is true, but no other values.
+    """A query that a drill runs on the restored data. It must return at least one row, and every value must be true, or
+    the drill fails. Callers with RIGHT_MONITOR can see the query and whether it passed, but no other values.
 
     Attributes:
         database: ``str``.
@@ -98,22 +99,23 @@ class AuditEntry(Model[audit_pb2.AuditEntry], message=audit_pb2.AuditEntry):
 
     Attributes:
         chain: ``Literal['unspecified', 'calls', 'access', 'overflow', 'anonymous']``.
-        number: ``int``. Counts the entries of a chain from 1, without gaps.
-        previous_hash: ``str``. The SHA-256 of the entry before this one: of its message with the fields in the order of
-            their numbers, and with the keys of `subject` in the order of their bytes. Empty in the first entry.
-        time: ``datetime | None``. When the call ended, by the clock of the daemon. For a read of many records: when it
-            began.
-        user: ``str``. Empty: unknown, because the call was refused.
-        source: ``str``. The address of the caller, without its port. `A via B`: the caller B has said that it calls for
-            its client A.
-        daemon: ``str``. The daemon that received the call: the name in its certificate.
-        call: ``str``. Such as `Databases/Drop`. Empty: entries that the daemon could not keep, or refused calls from
-            too many sources.
+        number: ``int``. The sequence number within the chain. Numbers start at 1, and have no gaps.
+        previous_hash: ``str``. The SHA-256 hash of the previous entry, serialized with its fields in field number order
+            and the keys of `subject` in byte order. Empty in the first entry.
+        time: ``datetime | None``. When the call completed, according to the daemon's clock. For a bulk read, when it
+            started.
+        user: ``str``. The caller's user name. Empty if the call was denied and the user is unknown.
+        source: ``str``. The caller's address, without the port. `A via B` means that B claimed to be calling on behalf
+            of its client A.
+        daemon: ``str``. The certificate name of the daemon that received the call.
+        call: ``str``. The method, such as `Databases/Drop`. Empty if this entry summarizes entries that the daemon had
+            to drop, or denied calls from too many sources.
         subject: ``dict[str, str]``. The fields of the request, such as `database` or `roles`, without secrets and
             records.
-        result: ``str``. `OK`, or the reason of the error. `STARTED`: a read of many records, whose end is not recorded,
-            or a job whose caller did not wait for its end.
-        count: ``int``. More than 1: so many equal refusals, counted for a minute.
+        result: ``str``. `OK`, the error reason, or `STARTED`. `STARTED` is used for bulk reads, whose completion is not
+            recorded, and for jobs whose caller did not wait for the result.
+        count: ``int``. If greater than 1, the number of identical denied calls within a minute that this entry
+            represents.
         recorded: ``datetime | None``. When the cluster recorded the entry, in log time. It never decreases within a
             chain.
     """
@@ -138,9 +140,9 @@ class BackupCandidate(Model[backups_pb2.BackupCandidate], message=backups_pb2.Ba
     Attributes:
         node_id: ``int``.
         eligible: ``bool``.
-        leads: ``bool``. It is the leader. If it is to be drained, another node must become the leader first.
-        reason: ``str``. The reasons for and against this replica, as text for people.
-        drained: ``bool``. Whether the replica would be drained, and why, as text for people. The same for all
+        leads: ``bool``. Whether this replica is the leader. Draining it requires a leadership transfer first.
+        reason: ``str``. A human-readable list of reasons for and against using this replica.
+        drained: ``bool``. Whether the replica would be drained. `drain_reason` explains why. Both are identical for all
             candidates.
         drain_reason: ``str``.
     """
@@ -154,36 +156,38 @@ class BackupCandidate(Model[backups_pb2.BackupCandidate], message=backups_pb2.Ba
 
 
 class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.BackupReport):
-    """What only the job of a backup has. The job succeeds if its snapshot is published. What its steps wait for, in the
-    usual order: check the repository takes writes choose a replica can be backed up leadership another node leads; only
-    if the chosen replica leads and is to be drained acquire the lease on the replica drain the replica reports that it
-    is drained; only if it is to be drained propose the checkpoint command is in the log: its log position is that of
-    the snapshot checkpoint the replica has its checkpoint at this log position snapshot the pages are in the
-    repository, and the other replicas are verified fence the lease is renewed once more publish the manifest is in the
-    repository settle it is known whether the manifest was written; only after a failure or a takeover release the lease
-    is released return the replica serves clients A new attempt begins with `check` again.
+    """The details of a backup job. The job succeeds when its snapshot is published. The steps in their usual order,
+    each with the condition that it waits for: check the repository is writable choose a replica can be backed up
+    leadership another node is the leader; only if the leader is to be drained acquire the lease on the replica is
+    granted drain the replica reports that it is drained; only if it is to be drained propose the checkpoint command is
+    in the log, which determines the snapshot's log position checkpoint the replica has taken its checkpoint at that log
+    position snapshot the pages are in the repository, and the other replicas are verified fence the lease is renewed
+    once more publish the manifest is in the repository settle it is known whether the manifest was written; only after
+    a failure or a takeover release the lease is released return the replica serves clients A new attempt begins with
+    `check` again.
 
     Attributes:
-        request: ``CreateBackupRequest | None``. The request, with the coordinator's defaults. Answers leave out
+        request: ``CreateBackupRequest | None``. The request, with the coordinator's defaults filled in. Responses omit
             `databases`.
-        manual_run: ``bool``. An operator has started this run of the policy.
-        node_id: ``int``. The replica that is read. 0: not chosen yet.
-        epoch: ``int``. The epoch of the lease on this replica: see `ReplicaLease`. 0: none yet.
-        drained: ``bool``. Whether the replica was drained, and why, as text for people.
+        manual_run: ``bool``. Whether an operator started this policy run manually.
+        node_id: ``int``. The replica being backed up, or 0 if none has been chosen yet.
+        epoch: ``int``. The epoch of the lease on that replica (see `ReplicaLease`), or 0 if there is no lease yet.
+        drained: ``bool``. Whether the replica was drained. `drain_reason` explains why.
         drain_reason: ``str``.
         replicas: ``int``. Number of voters in the cluster, healthy or not.
         confirmed_nodes: ``list[int]``. Nodes that had the same content as the snapshot at its log position, including
             the replica itself.
         diverged_nodes: ``list[int]``. Nodes whose content differed from the majority in any attempt, or whose store is
             damaged.
-        failed_nodes: ``list[int]``. Nodes on which the job has failed, even if it then succeeded on another node.
-        failed_attempts: ``int``. An attempt that a takeover has ended does not count.
+        failed_nodes: ``list[int]``. Nodes on which the job failed, even if it later succeeded on another node.
+        failed_attempts: ``int``. The number of failed attempts, excluding attempts that were interrupted by a
+            coordinator takeover.
         publication: ``Literal['unspecified', 'in doubt', 'done']``.
-        reread_reason: ``str``. Not empty: the pages did not match the rolling checksums in this way, so the replica
-            read all records again.
-        clients: ``ClientImpact | None``. The effect on clients. Missing as long as it is not known.
-        data_bytes: ``int``. The size of the databases in the snapshot, and the bytes that the repository lacked.
-        uploaded_bytes: ``int``.
+        reread_reason: ``str``. If set, describes a mismatch between pages and rolling checksums, because of which the
+            replica reread all records.
+        clients: ``ClientImpact | None``. The impact on client latency. Unset until it has been measured.
+        data_bytes: ``int``. The size of the databases in the snapshot.
+        uploaded_bytes: ``int``. The bytes that were uploaded because the repository did not contain them yet.
     """
 
     request: CreateBackupRequest | None
@@ -205,18 +209,18 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
 
 
 class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.ChangeLogStatus):
-    """If the change log is off, no field is set.
+    """The state of the change log. If it is disabled, no field is set.
 
     Attributes:
         enabled: ``bool``.
         enabled_at: ``str | None``. The command that turned the change log on. For a promotion, the position just before
             it.
-        complete_after: ``str | None``. The change log has all changes after this position. It is `enabled_at` until
-            changes are trimmed.
+        complete_after: ``str | None``. The change log contains all changes after this position. It equals `enabled_at`
+            until changes are trimmed.
         last: ``str | None``. The position of the newest change, even if it is trimmed. `enabled_at` if there was none.
         bytes: ``int``. The size of the changes before compression.
         limit_bytes: ``int``. Above this size the leader trims the oldest changes, even if they are not archived.
-        archived: ``str | None``. All archives contain the changes up to this position. Not set: none was reported.
+        archived: ``str | None``. All archives contain the changes up to this position. Unset if none was reported.
         time: ``datetime | None``. The time that the log has reached, as in `Change.time`.
     """
 
@@ -236,7 +240,8 @@ class CheckpointPosition(Model[node_pb2.CheckpointPosition], message=node_pb2.Ch
     Attributes:
         term: ``int``.
         index: ``int``.
-        time: ``datetime | None``. When the command was proposed on the clocks of a majority.
+        time: ``datetime | None``. When the command was proposed. The time is based on the clocks of a majority of the
+            nodes.
         epoch: ``int``.
     """
 
@@ -250,10 +255,10 @@ class ClientImpact(Model[backup_job_pb2.ClientImpact], message=backup_job_pb2.Cl
     """The effect of a backup on client calls.
 
     Attributes:
-        before: ``ClientWait | None``. Latencies before the replica was drained, and after that.
-        during: ``ClientWait | None``.
-        timeline: ``list[LatencyPoint]``. The latencies over time, for a chart. At most 120 points, so each covers some
-            seconds of a long backup. Only in answers about one job.
+        before: ``ClientWait | None``. Latencies before the replica was drained.
+        during: ``ClientWait | None``. Latencies after the replica was drained.
+        timeline: ``list[LatencyPoint]``. Latencies over time, for charts. There are at most 120 points, so in a long
+            backup each covers several seconds. Included only in responses about a single job.
     """
 
     before: ClientWait | None
@@ -288,11 +293,11 @@ class ClusterAncestor(Model[node_pb2.ClusterAncestor], message=node_pb2.ClusterA
 
     Attributes:
         cluster_id: ``str``.
-        index: ``int``. The last index of its log that its successor took over.
-        end_index: ``int``. The last index of its log that the repository had when its successor was restored. 0:
-            unknown.
-        takeover: ``ClusterTakeover | None``. Set if its successor was its standby, and was promoted. Not set after a
-            restore, a salvage or a rehearsal.
+        index: ``int``. The last index of the ancestor's log that the successor inherited.
+        end_index: ``int``. The last index of the ancestor's log in the repository when the successor was restored, or 0
+            if unknown.
+        takeover: ``ClusterTakeover | None``. Set if the successor is a promoted standby of this ancestor. Not set after
+            a restore, a salvage or a rehearsal.
     """
 
     cluster_id: str
@@ -302,13 +307,14 @@ class ClusterAncestor(Model[node_pb2.ClusterAncestor], message=node_pb2.ClusterA
 
 
 class ClusterLevel(Model[node_pb2.ClusterLevel], message=node_pb2.ClusterLevel):
-    """The level of a cluster says which commands may be in its log. It rises by itself when all members support the
-    next one. A node that does not support it cannot be a member.
+    """The cluster level determines which commands may appear in the log. It rises automatically when all members
+    support the next level. A node that does not support the current level cannot be a member.
 
     Attributes:
         level: ``int``.
-        version: ``str``. The version of the leader that raised the level. Empty: the level has never risen.
-        held: ``bool``. An operator holds the level, so that the nodes can return to the previous version.
+        version: ``str``. The version of the leader that raised the level. Empty if the level has never risen.
+        held: ``bool``. Whether an operator has put the level on hold, so that the nodes can be rolled back to the
+            previous version.
     """
 
     level: int
@@ -317,7 +323,7 @@ class ClusterLevel(Model[node_pb2.ClusterLevel], message=node_pb2.ClusterLevel):
 
 
 class ClusterTakeover(Model[node_pb2.ClusterTakeover], message=node_pb2.ClusterTakeover):
-    """Where a promoted standby left the archive of its primary.
+    """The point in the primary's archive at which a standby was promoted.
 
     Attributes:
         timeline_id: ``str``.
@@ -336,10 +342,10 @@ class CollectGarbageResponse(Model[retention_pb2.CollectGarbageResponse], messag
     Attributes:
         removed: ``int``.
         removed_bytes: ``int``.
-        waiting: ``int``. Objects that are not deleted yet. Their grace period is not over, or a running backup may use
-            them.
+        waiting: ``int``. Objects that were kept because their grace period has not expired, or because a running backup
+            may use them.
         waiting_bytes: ``int``.
-        superseded: ``bool``. Another collection was running, and this one stopped.
+        superseded: ``bool``. True if this run stopped because another garbage collection was running.
     """
 
     removed: int
@@ -353,24 +359,25 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     """The model of the message CreateBackupRequest.
 
     Attributes:
-        repository: ``str``. A name from the coordinator's configuration. Empty: the main repository.
-        databases: ``list[str]``. Empty: all.
-        node_id: ``int``. The replica to read. 0: the coordinator chooses.
-        lease: ``timedelta``. After this time without a sign of life from the coordinator, the drained replica returns
-            to service. 3 s to 24 h. 0: the coordinator's default.
-        rate_limit: ``int``. Maximum bytes read per second. 0: no limit.
+        repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths
+            and URLs that are not configured there are rejected. If empty, the main repository is used.
+        databases: ``list[str]``. The databases to back up. If empty, all databases.
+        node_id: ``int``. The replica to back up. If 0, the coordinator chooses one.
+        lease: ``timedelta``. The lease duration, from 3 s to 24 h. A drained replica returns to service if the
+            coordinator does not renew the lease within this time. If 0, the coordinator's default is used.
+        rate_limit: ``int``. Maximum bytes read per second, or 0 for no limit.
         drain: ``Literal['unspecified', 'auto', 'always', 'never']``.
-        cluster_id: ``str``. The expected cluster. If the coordinator belongs to another one, the request is refused
-            with WRONG_CLUSTER. Empty: no check.
-        create_repository: ``bool``. Create the repository even if this cluster has published snapshots there and the
-            directory is now empty. Otherwise such a backup is refused with REPOSITORY_MISSING, because the file system
-            may not be mounted. The new repository gets the locks of the old one. An encrypted one is never created this
-            way. Needs RIGHT_PROTECTION.
-        full: ``bool``. Read and upload all records, and share no object with other snapshots.
-        request_id: ``str``. An id that the caller chooses for each backup, at most 100 characters. If the answer is
-            lost, repeat the request with the same id. It then follows the job that the first request started. Without
-            an id, it would start another backup. A different request with a used id is refused with REQUEST_ID_REUSED.
-            The coordinators know the ids of the last 1,000 jobs.
+        cluster_id: ``str``. The expected cluster id. If set, a coordinator of any other cluster rejects the request
+            with WRONG_CLUSTER.
+        create_repository: ``bool``. Recreate the repository if its directory is empty, although this cluster has stored
+            snapshots there before. By default, such a backup fails with REPOSITORY_MISSING, because the file system may
+            not be mounted. The new repository inherits the old lock settings. Encrypted repositories cannot be created
+            this way. Requires RIGHT_PROTECTION.
+        full: ``bool``. Read and upload all records, without sharing objects with other snapshots.
+        request_id: ``str``. An idempotency key of up to 100 characters, chosen by the caller for each backup. If the
+            response is lost, retry with the same id to follow the original job instead of starting another backup.
+            Reusing an id for a different request fails with REQUEST_ID_REUSED. Coordinators keep the ids of the last
+            1,000 jobs.
     """
 
     repository: str
@@ -390,11 +397,11 @@ class DiskLatency(Model[node_pb2.DiskLatency], message=node_pb2.DiskLatency):
 
     Attributes:
         path: ``str``. The data directory.
-        fsync: ``timedelta``. The recent mean time of a write with its fsync. A larger write counts with its time for 1
-            MiB.
-        pending: ``timedelta``. How long the current write has been running. 0: none is running.
+        fsync: ``timedelta``. The recent mean duration of a write, including fsync. Writes larger than 1 MiB is scaled
+            to their time per MiB.
+        pending: ``timedelta``. How long the current write has been running. 0 if none is running.
         slow: ``bool``. The disk has been much slower than the disk of another node, or very slow, for some time.
-        hanging: ``bool``. The current write has been running for so long that the node refuses reads and writes.
+        hanging: ``bool``. The current write has been running for so long that the node rejects reads and writes.
     """
 
     path: str
@@ -405,17 +412,17 @@ class DiskLatency(Model[node_pb2.DiskLatency], message=node_pb2.DiskLatency):
 
 
 class DiskSpace(Model[node_pb2.DiskSpace], message=node_pb2.DiskSpace):
-    """Free space on the disk that has the node's data.
+    """Free space on the node's data disk.
 
     Attributes:
         free_bytes: ``int``.
-        reserve_bytes: ``int``. The free space that the node keeps. Below it, the node accepts no writes, and leads only
-            if no other node can. It is `disk_reserve`, or more if a compaction needs more.
+        reserve_bytes: ``int``. The minimum free space. Below it, the node rejects writes, and is the leader only if no
+            other node can be. It equals the `disk_reserve` setting, or more if a compaction requires it.
         full: ``bool``.
-        ballast_bytes: ``int``. The size of the ballast file. 0: there is none.
-        dropped_bytes: ``int``. About how many bytes of dropped data await their compaction.
-        holders: ``list[SpaceHolder]``. What keeps dropped data on the disk, or any old tables on a full disk. At most
-            ten, checkpoints first.
+        ballast_bytes: ``int``. The size of the ballast file. 0 if there is none.
+        dropped_bytes: ``int``. The approximate size of dropped data that has not been compacted yet.
+        holders: ``list[SpaceHolder]``. Up to ten checkpoints and views that keep dropped data on disk, checkpoints
+            first. If the disk is full, holders of any obsolete table files are included.
     """
 
     free_bytes: int
@@ -449,22 +456,23 @@ class DrillPart(Model[drill_job_pb2.DrillPart], message=drill_job_pb2.DrillPart)
 
 
 class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillReport):
-    """What only the job of a restore drill has. The job succeeds if it verifies its snapshot. Its steps: choose, start,
-    restore, count, assert, stop, check, record, prove, replay, clean.
+    """The details of a restore drill job. The job succeeds if the snapshot passes verification. Its steps are: choose,
+    start, restore, count, assert, stop, check, record, prove, replay, clean.
 
     Attributes:
-        assertions: ``list[Assertion]``. Only stored. Answers leave them out, because a query may quote records.
+        assertions: ``list[Assertion]``. Stored with the job but omitted from responses, because a query may contain
+            record data.
         content_id: ``str``.
         parts: ``list[DrillPart]``. The completed steps, in order.
         records: ``int``.
         bytes_raw: ``int``. Size of the snapshot's pages before compression.
         index_entries: ``int``.
-        links: ``int``. Links to existing records, and links to missing ones.
-        dangling_links: ``int``.
-        proven_from_snapshot_id: ``str``. With continuous backup: this earlier snapshot and the changes after it have
-            given the snapshot of the drill.
-        restored_end: ``ResolvedTarget | None``. With continuous backup: the end of the archive, which the drill has
-            also restored.
+        links: ``int``. The number of links to existing records.
+        dangling_links: ``int``. The number of links to missing records.
+        proven_from_snapshot_id: ``str``. With continuous backup, the earlier snapshot from which replaying the archive
+            reproduced the tested snapshot.
+        restored_end: ``ResolvedTarget | None``. With continuous backup, the end of the archive, which the drill also
+            restored.
     """
 
     assertions: list[Assertion]
@@ -480,11 +488,12 @@ class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillR
 
 
 class FieldChange(Model[history_pb2.FieldChange], message=history_pb2.FieldChange):
-    """A top-level field with two values.
+    """The old and new values of a top-level field.
 
     Attributes:
         name: ``str``.
-        before: ``str``. As JSON. Long values are cut, and end with `…`. Empty: the field is missing.
+        before: ``str``. The value as JSON, or empty if the field is absent. Long values are truncated, and end with
+            `…`.
         after: ``str``.
     """
 
@@ -497,8 +506,8 @@ class FileNotice(Model[orientdb_files_pb2.FileNotice], message=orientdb_files_pb
     """The model of the message FileNotice.
 
     Attributes:
-        text: ``str``. For people.
-        facts: ``str``. For programs: a JSON object.
+        text: ``str``. A human-readable description.
+        facts: ``str``. Machine-readable details, as a JSON object.
     """
 
     text: str
@@ -511,7 +520,7 @@ class FileProgress(Model[orientdb_files_pb2.FileProgress], message=orientdb_file
     Attributes:
         title: ``str``. The current step: Check, Import...
         done: ``int``.
-        total: ``int``. 0: not known.
+        total: ``int``. 0 if not known.
         unit: ``str``. The unit of `done` and `total`.
     """
 
@@ -527,8 +536,8 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
     Attributes:
         statements: ``list[StatementSummary]``. Newest first.
         versions: ``list[RecordVersion]``.
-        more: ``bool``. There are earlier ones. Ask again with `until`.
-        warnings: ``list[str]``. For people: which times the archive lacks.
+        more: ``bool``. Whether older results exist. To fetch them, repeat the request with `until`.
+        warnings: ``list[str]``. Human-readable warnings about periods that are missing from the archive.
     """
 
     statements: list[StatementSummary]
@@ -541,11 +550,11 @@ class ImportResponse(Model[orientdb_files_pb2.ImportResponse], message=orientdb_
     """The model of the message ImportResponse.
 
     Attributes:
-        received: ``int | None``. Number of received bytes of the file.
+        received: ``int | None``. The number of file bytes received so far.
         progress: ``FileProgress | None``.
         message: ``FileNotice | None``.
-        report: ``str | None``. The result, as `quiesce import --output json` prints it. Large results come in several
-            parts: join them.
+        report: ``str | None``. The result, as printed by `quiesce import --output json`. Large results are split into
+            parts; concatenate them.
     """
 
     received: int | None
@@ -558,28 +567,27 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
     """A job. The coordinators store this message in the cluster.
 
     Attributes:
-        id: ``str``. Empty in the dry run of a recovery.
+        id: ``str``. Empty for a recovery dry run.
         state: ``Literal['unspecified', 'running', 'succeeded', 'failed', 'cancelled']``.
-        step: ``str``. What a backup or a restore drill waits for; `done` after the end. A client must accept steps that
-            it does not know.
+        step: ``str``. The current step of a backup or restore drill, or `done` when it has finished. Clients must
+            tolerate unknown steps.
         kind: ``Literal['unspecified', 'backup', 'recovery', 'drill']``.
-        repository: ``str``. The snapshot that a backup makes or a restore drill tests. Each attempt of a backup has a
-            new snapshot id.
-        snapshot_id: ``str``.
+        repository: ``str``. The location of the snapshot that a backup creates or a restore drill tests.
+        snapshot_id: ``str``. The id of that snapshot. Each backup attempt uses a new id.
         started: ``datetime | None``. `ended` is None while the job runs.
         ended: ``datetime | None``.
-        error: ``JobError | None``. Only with FAILED and CANCELLED. The error of a recovery says whether anything was
-            changed.
+        error: ``JobError | None``. Set only in the FAILED and CANCELLED states. For a recovery, the error states
+            whether anything was changed.
         events: ``list[JobEvent]``.
-        policy: ``str``. The policy that started the job. Empty: a manual job.
-        user: ``str``. Who has started a recovery. Empty: the cluster has no users.
-        attempts: ``int``. 1, and one more each time that the job has started again, such as after a takeover.
-        cancelling: ``bool``. The job was asked to end.
-        request_id: ``str``. The id that the caller gave its request, and a digest of the request. Answers leave the
-            digest out.
-        request_digest: ``str``.
-        progress: ``StepProgress | None``. How far the current step is. Missing if the step does not count its work, and
-            after the end.
+        policy: ``str``. The policy that started the job. Empty for a manual job.
+        user: ``str``. The user who started the recovery. Empty if the cluster has no users.
+        attempts: ``int``. The number of times that the job was started, including restarts, for example after a
+            coordinator takeover.
+        cancelling: ``bool``. Whether cancellation was requested.
+        request_id: ``str``. The idempotency key that the caller supplied.
+        request_digest: ``str``. A digest of the request. Omitted from responses.
+        progress: ``StepProgress | None``. The progress of the current step. Unset if the step does not report progress,
+            or the job has finished.
         backup: ``BackupReport | None``.
         recovery: ``Recovery | None``.
         drill: ``DrillReport | None``.
@@ -608,14 +616,14 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
 
 
 class JobError(Model[jobs_pb2.JobError], message=jobs_pb2.JobError):
-    """The error with which a job has failed.
+    """The error that caused a job to fail.
 
     Attributes:
         reason: ``str``.
         fields: ``dict[str, str]``.
         message: ``str``.
-        shows_records: ``bool``. It may quote values of records. Then callers without RIGHT_READ get only the fields
-            that have names and ids.
+        shows_records: ``bool``. Whether the error may contain record values. If so, callers without RIGHT_READ get only
+            the name and id fields.
     """
 
     reason: str
@@ -630,7 +638,7 @@ class JobEvent(Model[jobs_pb2.JobEvent], message=jobs_pb2.JobEvent):
     Attributes:
         at: ``datetime | None``.
         step: ``str``.
-        text: ``str``. For people.
+        text: ``str``. A human-readable description.
     """
 
     at: datetime | None
@@ -639,19 +647,18 @@ class JobEvent(Model[jobs_pb2.JobEvent], message=jobs_pb2.JobEvent):
 
 
 class JobProgress(Model[jobs_pb2.JobProgress], message=jobs_pb2.JobProgress):
-    """A message in the stream of a job. One is sent for each new step and each new event. Within a step, one is sent
-    when the percentage has changed, but at most once a second, and every 10 seconds while the job reports the same
-    percentage.
+    """A progress update for a job. One is sent for each new step and each new event. Within a step, updates are sent
+    when the percentage changes (at most once a second), or every 10 seconds while the job reports the same percentage.
 
     Attributes:
-        job_id: ``str``. Empty in the dry run of a recovery.
-        step: ``str``. What the job does now, or `done`. A client must accept steps that it does not know.
-        progress: ``StepProgress | None``. Missing if the step does not count its work.
-        events: ``list[JobEvent]``. The events that no earlier message of this stream has reported.
-        job: ``Job | None``. The job, only in the first and the last message. It lacks `events` and
-            `backup.clients.timeline`; Jobs.Get has both.
-        changes: ``PartChanges | None``. Only in the dry run of a recovery, and only for callers with RIGHT_READ. Such a
-            message has no other field.
+        job_id: ``str``. Empty for a recovery dry run.
+        step: ``str``. The current step, or `done`. Clients must tolerate unknown steps.
+        progress: ``StepProgress | None``. Unset if the step does not report progress.
+        events: ``list[JobEvent]``. The events that have not been sent on this stream yet.
+        job: ``Job | None``. Set only in the first and last messages. It omits `events` and `backup.clients.timeline`;
+            use Jobs.Get to fetch them.
+        changes: ``PartChanges | None``. The planned changes of a recovery dry run, for callers with RIGHT_READ. If this
+            field is set, no other field is.
     """
 
     job_id: str
@@ -663,15 +670,15 @@ class JobProgress(Model[jobs_pb2.JobProgress], message=jobs_pb2.JobProgress):
 
 
 class KitReceiptStatus(Model[snapshots_pb2.KitReceiptStatus], message=snapshots_pb2.KitReceiptStatus):
-    """Whether a recovery kit is current. The coordinator knows only its receipt, which contains no secret.
+    """Whether a recovery kit is up to date. The coordinator sees only the kit's receipt, which contains no secrets.
 
     Attributes:
         file: ``str``. The path of the kit on the machine that wrote it. May be empty.
         written: ``datetime | None``.
-        has_keys: ``bool``. The kit has all master keys, and none of its keys was removed.
-        has_address: ``bool``. The kit has the address that the coordinator uses.
-        has_authority: ``bool``. The kit has the certificate authorities of `quiesce certs` that the coordinator trusts,
-            and no others.
+        has_keys: ``bool``. Whether the kit contains all master keys, and none of its keys has been removed.
+        has_address: ``bool``. Whether the kit contains the repository address that the coordinator uses.
+        has_authority: ``bool``. Whether the kit contains exactly the `quiesce certs` certificate authorities that the
+            coordinator trusts.
     """
 
     file: str
@@ -682,7 +689,7 @@ class KitReceiptStatus(Model[snapshots_pb2.KitReceiptStatus], message=snapshots_
 
 
 class KitReceipts(Model[snapshots_pb2.KitReceipts], message=snapshots_pb2.KitReceipts):
-    """The recovery kits that contain a repository: the latest one of each cluster.
+    """The latest recovery kit of each cluster that includes this repository.
 
     Attributes:
         receipts: ``list[KitReceiptStatus]``.
@@ -692,7 +699,7 @@ class KitReceipts(Model[snapshots_pb2.KitReceipts], message=snapshots_pb2.KitRec
 
 
 class LatencyPoint(Model[backup_job_pb2.LatencyPoint], message=backup_job_pb2.LatencyPoint):
-    """The highest p99 latency of a second, since the previous point. 0: there were no calls.
+    """The highest per-second p99 latency since the previous point, or 0 if there were no calls.
 
     Attributes:
         at: ``datetime | None``.
@@ -716,10 +723,10 @@ class Member(Model[node_pb2.Member], message=node_pb2.Member):
             out.
         active: ``bool | None``.
         backup_priority: ``int``. Backups prefer the node with the greatest value. Default: 0.
-        learner: ``bool``. Receives the log and serves reads, but has no vote.
-        nobackup: ``bool``. Backups never choose this node. `nobackup` and `backup_priority` are set only in the node's
-            own answers.
-        internal_port: ``int``. The port for the other nodes. Only in answers; 0: not known.
+        learner: ``bool``. Whether the node is a learner, which receives the log and serves reads, but does not vote.
+        nobackup: ``bool``. If true, backups never use this node. Each node reports `nobackup` and `backup_priority`
+            only for itself.
+        internal_port: ``int``. The port for peer traffic, or 0 if unknown. Set only in responses.
     """
 
     node_id: int
@@ -737,20 +744,21 @@ class MemberList(Model[node_pb2.MemberList], message=node_pb2.MemberList):
 
     Attributes:
         members: ``list[Member]``.
-        leader_id: ``int``. 0: no leader is known.
-        cluster_id: ``str``. Random. It changes with each restore, salvage and new installation.
-        removed_node_ids: ``list[int]``. Ids of removed nodes, ascending.
+        leader_id: ``int``. 0 if no leader is known.
+        cluster_id: ``str``. A random id, which changes with each restore, salvage and new installation.
+        removed_node_ids: ``list[int]``. Ids of removed nodes, in ascending order.
         level: ``ClusterLevel | None``.
-        drained_node_id: ``int``. Send new calls to other nodes than this one. 0: no node is drained.
-        applied_index: ``int``. The log index at which `drained_node_id` was read. Of two answers, the one with the
-            greater index is right. 0: from a version that does not report the drained node.
+        drained_node_id: ``int``. The drained node, which clients should avoid for new calls, or 0 if no node is
+            drained.
+        applied_index: ``int``. The log index at which `drained_node_id` was read. If two responses disagree, trust the
+            one with the higher index. 0 if the server version does not report the drained node.
         cluster_name: ``str``. The name that the operator chose.
-        ancestors: ``list[ClusterAncestor]``. The clusters from which this one was restored or salvaged, the nearest
+        ancestors: ``list[ClusterAncestor]``. The clusters from which this cluster was restored or salvaged, most recent
             first.
-        standby: ``bool``. The cluster is a standby, so the index of an ancestor still advances.
-        demoted: ``bool``. The cluster was a primary, and refuses writes.
-        successor_id: ``str``. The promoted standby that has replaced this cluster. Empty: none is known.
-        primary_id: ``str``. Only for a standby that is not for staging: the cluster that it follows.
+        standby: ``bool``. Whether the cluster is a standby. If so, the `index` of its ancestor is still advancing.
+        demoted: ``bool``. The cluster was a primary, and rejects writes.
+        successor_id: ``str``. The promoted standby that replaced this cluster. Empty if none is known.
+        primary_id: ``str``. The cluster that this standby follows. Not set for a staging standby.
         replacements: ``list[NodeReplacement]``. The results of ReplaceNode, oldest first.
     """
 
@@ -787,8 +795,8 @@ class NodeReplacement(Model[node_pb2.NodeReplacement], message=node_pb2.NodeRepl
 
     Attributes:
         node_id: ``int``. The node that was removed.
-        successor_id: ``int``. It is greater by a multiple of 1,000. So the successor may use the configuration and the
-            certificate of the node.
+        successor_id: ``int``. The old node id plus a multiple of 1,000, which lets the successor reuse the old
+            configuration and certificate.
         address: ``str``. The address of the successor, as in AddNodeRequest.
     """
 
@@ -802,12 +810,12 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
 
     Attributes:
         node_id: ``int``.
-        cluster_id: ``str``. Empty: the node waits for a restore, or for the other initial members.
+        cluster_id: ``str``. Empty while the node is waiting for a restore, or for the other initial members.
         address: ``str``.
         role: ``Literal['unspecified', 'follower', 'candidate', 'leader']``.
         serving: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore']``.
         term: ``int``.
-        leader_id: ``int``. 0: no leader is known.
+        leader_id: ``int``. 0 if no leader is known.
         commit_index: ``int``.
         applied_index: ``int``.
         first_log_index: ``int``.
@@ -816,33 +824,34 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         log_time: ``datetime | None``. Log time.
         members: ``list[Member]``.
         version: ``str``.
-        checkpoints: ``list[int]``. Epochs whose checkpoints are on this node.
+        checkpoints: ``list[int]``. The lease epochs for which this node stores a checkpoint.
         state_changes: ``list[StateChange]``.
         disk: ``DiskSpace | None``.
         disk_latency: ``DiskLatency | None``.
-        certificate_expires: ``datetime | None``. When the certificate of this node expires. None: it has none.
-        authority_expires: ``datetime | None``. When the first of the authorities in the chain of that certificate
-            expires. None: not known.
-        certificate_name: ``str``. The common name in that certificate.
-        sas_token_expires: ``datetime | None``. When the shared access signature expires with which this node uses
-            Azure. None: it has none, or that is not known.
+        certificate_expires: ``datetime | None``. When this node's certificate expires, or None if it has none.
+        authority_expires: ``datetime | None``. The earliest expiry time of the CA certificates in the node's
+            certificate chain, or None if unknown.
+        certificate_name: ``str``. The common name in the node's certificate.
+        sas_token_expires: ``datetime | None``. When this node's Azure shared access signature (SAS) expires, or None if
+            it has none or the time is unknown.
         supported_level: ``int``. The highest level that this node supports.
         cluster_level: ``ClusterLevel | None``.
-        clock: ``datetime | None``. The clock of this node when it answered.
-        cluster_name: ``str``. Empty: a node without a configured name that waits for a restore.
-        long_reads: ``int``. The scans and views that have been open on this node for more than a moment.
-        diverged_nodes: ``list[int]``. Members that differ from the majority or are damaged, ascending. They serve no
-            reads: their state is DRAINED.
-        staging: ``bool``. Only while the node waits for a restore: it is configured for a staging cluster.
-        authority_fingerprints: ``list[str]``. Only while the node waits for a restore: the certificate authorities that
-            it trusts, as in a manifest.
-        prepared_cluster_ids: ``list[str]``. Only while the node waits for a restore: the clusters for which it was
-            prepared, and in which it never took part.
-        restored_by: ``RestoreNodeRequest | None``. The request that has restored this node, without `repository` and
-            `protection`. Missing: there was none.
+        clock: ``datetime | None``. The node's clock at the time of the response.
+        cluster_name: ``str``. Empty if the node is waiting for a restore, and no cluster name is configured.
+        long_reads: ``int``. The number of long-running scans and views on this node.
+        diverged_nodes: ``list[int]``. The sorted ids of members that are damaged or differ from the majority. They are
+            DRAINED, and serve no reads.
+        staging: ``bool``. Whether the node is configured for a staging cluster. Set only while it is waiting for a
+            restore.
+        authority_fingerprints: ``list[str]``. The certificate authorities that the node trusts, as in a manifest. Set
+            only while it is waiting for a restore.
+        prepared_cluster_ids: ``list[str]``. The clusters that the node was prepared to join, but never participated in.
+            Set only while it is waiting for a restore.
+        restored_by: ``RestoreNodeRequest | None``. The request that restored this node, if any, without `repository`
+            and `protection`.
         change_log: ``ChangeLogStatus | None``.
-        scrub: ``ScrubStatus | None``. Missing: a node without data.
-        state_transfers: ``list[StateTransferStatus]``. Only from the leader.
+        scrub: ``ScrubStatus | None``. Unset if the node has no data.
+        state_transfers: ``list[StateTransferStatus]``. Reported only by the leader.
         replication: ``Replication | None``.
         repair: ``RepairStatus | None``.
     """
@@ -888,12 +897,12 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
 
 
 class OpenStatement(Model[changes_pb2.OpenStatement], message=changes_pb2.OpenStatement):
-    """A statement of which a standby has applied only some writes.
+    """A statement that a standby has only partially applied.
 
     Attributes:
         statement_id: ``str``.
-        database_id: ``int``. Not the name, because users without a right to the database can see this message in the
-            status.
+        database_id: ``int``. The id is used instead of the name, because the status is visible to users who have no
+            access to the database.
         time: ``datetime | None``. The time of its latest write.
     """
 
@@ -903,17 +912,17 @@ class OpenStatement(Model[changes_pb2.OpenStatement], message=changes_pb2.OpenSt
 
 
 class OtherSnapshots(Model[snapshots_pb2.OtherSnapshots], message=snapshots_pb2.OtherSnapshots):
-    """The snapshots of other lineages that a request is about.
+    """The snapshots from other lineages that a request affects.
 
     Attributes:
         count: ``int``.
         cluster_ids: ``list[str]``. At most 100.
         newest_snapshot_id: ``str``.
-        policies: ``list[str]``. The policies that made them, at most 100.
-        archive_diverged: ``bool``. AcceptLoss: the archive has changes that the cluster lacks, so the cluster begins a
-            new timeline.
-        window_short: ``bool``. AcceptLoss: the recovery window is shorter than the policy says, and the request accepts
-            that loss.
+        policies: ``list[str]``. Up to 100 policies that created the snapshots.
+        archive_diverged: ``bool``. Set by AcceptLoss if the archive contains changes that are missing from the cluster,
+            which therefore starts a new timeline.
+        window_short: ``bool``. Set by AcceptLoss if the recovery window is shorter than the policy requires. The
+            request accepts that loss.
     """
 
     count: int
@@ -925,7 +934,7 @@ class OtherSnapshots(Model[snapshots_pb2.OtherSnapshots], message=snapshots_pb2.
 
 
 class PartChanges(Model[recovery_job_pb2.PartChanges], message=recovery_job_pb2.PartChanges):
-    """Some changes of the recovery of a part. Conflicts come first. A record can have several actions.
+    """A batch of planned changes in a partial recovery, with conflicts first. A record can have several actions.
 
     Attributes:
         records: ``list[PlannedRecord]``.
@@ -935,29 +944,32 @@ class PartChanges(Model[recovery_job_pb2.PartChanges], message=recovery_job_pb2.
 
 
 class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.PartReport):
-    """The numbers are of records.
+    """The result of a partial recovery or an undo, as record counts.
 
     Attributes:
-        selected: ``int``. Those of the selection in the snapshot, without the records that edges and links bring.
-        put_back: ``int``. As in RecordAction.
+        selected: ``int``. The snapshot records that match the selection, excluding records that were added by following
+            edges and links.
+        put_back: ``int``. The number of records for each action: see RecordAction.
         overwritten: ``int``.
         relinked: ``int``.
         skipped: ``int``.
         omitted: ``int``.
-        dangling_links: ``int``. The links from records that are put back or overwritten to records that stay missing.
-        created_classes: ``list[str]``. The first 20 of the dropped classes that come back, and the number of all. They
-            are created before the first write.
+        dangling_links: ``int``. The number of links from recreated or overwritten records to records that are still
+            missing.
+        created_classes: ``list[str]``. The first 20 dropped classes that are recreated, which happens before the first
+            write. `created_class_count` is the total.
         created_class_count: ``int``.
-        atomic: ``bool``. All records change in one write. False: clients can see a part of the changes, and so can an
-            interrupted recovery.
-        reverted: ``int``. Only in an undo, as in RecordAction. `overwritten` and `skipped` then count the records with
-            conflicts.
+        atomic: ``bool``. Whether all records change in one write. If false, partial changes can be visible during the
+            recovery, or after an interruption.
+        reverted: ``int``. Set only for an undo: see RecordAction. In an undo, `overwritten` and `skipped` count the
+            records with conflicts.
         deleted: ``int``.
         written_since: ``int``. The records that were written after the undone statements, or after an unfinished
-            recovery. Only in the dry run of an undo: the other records of the database that were, up to 10,000.
-        others_written_since: ``int``.
-        skipped_records: ``list[PlannedRecord]``. The first 1,000 of the skipped and omitted records, with the reasons,
-            without fields. A dry run streams all.
+            recovery.
+        others_written_since: ``int``. Other records in the database that were written afterwards, up to 10,000. Set
+            only in the dry run of an undo.
+        skipped_records: ``list[PlannedRecord]``. The first 1,000 skipped or omitted records, with reasons but without
+            fields. A dry run streams all of them.
     """
 
     selected: int
@@ -985,9 +997,9 @@ class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_
         class_name: ``str``.
         action: ``Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert',
             'delete', 'written since']``.
-        detail: ``str``. For people: the reason of CONFLICT, SKIP and OMIT, or who has written the record since.
-        fields: ``list[FieldChange]``. The first 20 fields that differ, with their live and their new values, and the
-            number of the others.
+        detail: ``str``. A human-readable reason for CONFLICT, SKIP or OMIT, or who wrote the record later.
+        fields: ``list[FieldChange]``. The first 20 fields that differ, with their current and new values. `more_fields`
+            counts the remaining fields.
         more_fields: ``int``.
     """
 
@@ -1000,41 +1012,42 @@ class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_
 
 
 class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
-    """The model of the message Policy.
+    """A backup policy and its status.
 
     Attributes:
         name: ``str``.
         schedule: ``Schedule | None``.
-        databases: ``list[str]``. Empty: all.
-        repository: ``str``. A name from the coordinator's configuration. Empty: `default`.
+        databases: ``list[str]``. The databases to back up. If empty, all databases.
+        repository: ``str``. A repository name from the coordinator's `repositories` setting. Defaults to `default`.
         rate_limit: ``int``. `rate_limit`, `lease` and `drain` are as in CreateBackupRequest.
         lease: ``timedelta``.
-        retention: ``RetentionRules | None``. Not set: all snapshots stay.
-        drill: ``Drill | None``. Not set: there are no scheduled restore drills.
+        retention: ``RetentionRules | None``. If unset, all snapshots are kept.
+        drill: ``Drill | None``. If unset, no restore drills are scheduled.
         drain: ``Literal['unspecified', 'auto', 'always', 'never']``.
-        copy_to: ``list[str]``. Other names from the coordinator's configuration. The snapshots of the policy are copied
-            to these repositories after each backup. The retention rules apply to each repository.
-        assertions: ``list[Assertion]``. Each restore drill of the policy checks these. A request that sets one needs
-            RIGHT_READ in its database.
-        continuous: ``timedelta``. Continuous backup: all changes go to the repository within seconds, and each time of
-            this period stays restorable. 0: off. Only one policy of a cluster can have it, and that policy backs up all
-            databases.
+        copy_to: ``list[str]``. The names of additional configured repositories, to which the policy's snapshots are
+            copied after each backup. The retention rules apply to each repository.
+        assertions: ``list[Assertion]``. Queries that each of the policy's restore drills checks. Setting an assertion
+            requires RIGHT_READ on its database.
+        continuous: ``timedelta``. The length of the recovery window, or 0 to disable continuous backup. Changes are
+            archived within seconds, and any point in the window can be restored. Only one policy per cluster can enable
+            it, and must back up all databases.
         paused: ``bool``.
-        running: ``bool``. A backup runs, or waits to start.
-        job_id: ``str``. The job of that backup, or of the last one.
-        next_run: ``datetime | None``. None: no backup is planned.
-        last_success: ``datetime | None``. None: no backup has succeeded yet.
+        running: ``bool``. Whether a backup is running or waiting to start.
+        job_id: ``str``. The job id of the current or most recent backup.
+        next_run: ``datetime | None``. When the next backup is due, or None if none is scheduled.
+        last_success: ``datetime | None``. When a backup last succeeded, or None if none has.
         failures: ``int``. Failures since the last success.
-        alarm: ``bool``. All attempts have failed. An operator must act.
+        alarm: ``bool``. True if all retries failed, and the policy needs an operator's attention.
         last_error: ``str``.
         events: ``list[PolicyEvent]``.
         last_verified: ``datetime | None``. Time of the last successful restore drill for a snapshot of this policy.
-            None: never verified.
+            None if never verified.
         drill_status: ``PolicyDrill | None``.
-        verified_age: ``timedelta | None``. The time since then, on the coordinator's clock. Not set: never verified.
+        verified_age: ``timedelta | None``. The time since the last successful restore drill, on the coordinator's
+            clock. Unset if there was none.
         copies: ``list[PolicyCopies]``.
-        warnings: ``list[str]``. Only in answers to Create and Update: what the caller should know about the new
-            settings. For people.
+        warnings: ``list[str]``. Human-readable warnings about the new settings. Set only in responses to Create and
+            Update.
     """
 
     name: str
@@ -1070,9 +1083,9 @@ class PolicyCopies(Model[policies_pb2.PolicyCopies], message=policies_pb2.Policy
 
     Attributes:
         repository: ``str``.
-        behind: ``bool``. The newest snapshot of the policy is not copied yet.
-        last_success: ``datetime | None``. When the repository last had all snapshots. None: never.
-        failures: ``int``. Failures since then.
+        behind: ``bool``. True if the policy's newest snapshot has not been copied yet.
+        last_success: ``datetime | None``. When this repository was last up to date, or None if it never was.
+        failures: ``int``. Failures since the last success.
         last_error: ``str``.
     """
 
@@ -1089,7 +1102,7 @@ class PolicyDrill(Model[policies_pb2.PolicyDrill], message=policies_pb2.PolicyDr
     Attributes:
         running: ``bool``.
         drill_id: ``str``. The running drill, or the last one.
-        next_run: ``datetime | None``. None: no drill is planned.
+        next_run: ``datetime | None``. When the next drill is due, or None if none is scheduled.
         failures: ``int``. Failures since the last success.
         last_error: ``str``.
     """
@@ -1106,7 +1119,7 @@ class PolicyEvent(Model[policies_pb2.PolicyEvent], message=policies_pb2.PolicyEv
 
     Attributes:
         at: ``datetime | None``.
-        text: ``str``. For people.
+        text: ``str``. A human-readable description.
     """
 
     at: datetime | None
@@ -1118,8 +1131,8 @@ class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.Pr
 
     Attributes:
         replication: ``Replication | None``.
-        warnings: ``list[str]``. Whole sentences. At most 50.
-        paused_policies: ``list[str]``. The new primary has no backups until these policies are resumed.
+        warnings: ``list[str]``. Up to 50 human-readable warnings.
+        paused_policies: ``list[str]``. The new primary is not backed up until these policies are resumed.
     """
 
     replication: Replication | None
@@ -1128,15 +1141,15 @@ class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.Pr
 
 
 class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=snapshot_records_pb2.ReadableSnapshot):
-    """What a reader of records may know about a snapshot.
+    """The snapshot metadata that is visible to users who can read records.
 
     Attributes:
         id: ``str``.
         log_position: ``CheckpointPosition | None``.
         cluster_id: ``str``.
         cluster_name: ``str``.
-        databases: ``list[str]``. Only those that the caller may read.
-        complete: ``bool``. The snapshot has all databases that the cluster had.
+        databases: ``list[str]``. The databases in the snapshot that the caller may read.
+        complete: ``bool``. Whether the snapshot contains all of the cluster's databases.
     """
 
     id: str
@@ -1148,7 +1161,7 @@ class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=sna
 
 
 class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.RecordVersion):
-    """A state of a record, and the statement that has written it.
+    """A version of a record, and the statement that wrote it.
 
     Attributes:
         event: ``Literal['unspecified', 'found', 'created', 'updated', 'deleted']``.
@@ -1156,12 +1169,13 @@ class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.Record
         time: ``datetime | None``.
         statement_id: ``str``.
         user: ``str``.
-        version: ``int``. 0: the record is deleted.
-        fields: ``list[FieldChange]``. The first 20 fields that differ from the version before, and the number of the
-            others.
+        version: ``int``. 0 if the record is deleted.
+        fields: ``list[FieldChange]``. The first 20 fields that differ from the previous version. `more_fields` counts
+            the remaining fields.
         more_fields: ``int``.
-        body: ``str``. The body of a document with at most 8 KiB. Otherwise empty: read the record at `position`. It is
-            text also in JSON, because a number may have more digits than a JSON parser keeps.
+        body: ``str``. The document body if it is at most 8 KiB. Otherwise it is empty, and you can read the record at
+            `position`. It is a string even in JSON output, because a JSON parser might lose the precision of long
+            numbers.
     """
 
     event: Literal['unspecified', 'found', 'created', 'updated', 'deleted']
@@ -1179,31 +1193,34 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
     """The model of the message RecoverRequest.
 
     Attributes:
-        repository: ``str``. A name from the coordinator's configuration. Empty: the main repository.
-        snapshot_id: ``str``. Empty: the newest snapshot of this cluster.
+        repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths
+            and URLs that are not configured there are rejected. If empty, the main repository is used.
+        snapshot_id: ``str``. The snapshot to recover from. Defaults to this cluster's newest snapshot.
         database: ``str``. The name of the database in the snapshot.
-        target_database: ``str``. The name of the database in the cluster. Empty: the same name.
-        replace: ``bool``. Only for a whole database: if the name is taken, the database that has it gets another name.
-        selection: ``RecoverySelection | None``. Not set: the whole database.
-        undo: ``UndoSelection | None``. Undo statements. That is a part, too. The coordinator chooses the snapshot, and
-            `database` may be empty.
-        on_conflict: ``Literal['unspecified', 'fail', 'skip', 'overwrite']``. Only for a part: what to do with later
-            changes, taken keys and violated constraints. Not set: fail.
-        allow_steps: ``bool``. Only for a part: write in steps if other clients keep changing the records of its atomic
-            write.
+        target_database: ``str``. The name of the target database in the cluster. Defaults to `database`.
+        replace: ``bool``. If the target database exists, rename it and put the recovered database in its place. Only
+            for a whole database.
+        selection: ``RecoverySelection | None``. The classes and records for a partial recovery. If unset, the whole
+            database is recovered.
+        undo: ``UndoSelection | None``. The statements to undo. An undo is a partial recovery. The coordinator chooses
+            the snapshot, and `database` may be empty.
+        on_conflict: ``Literal['unspecified', 'fail', 'skip', 'overwrite']``. How a partial recovery handles later
+            changes, duplicate keys and constraint violations. By default, it fails.
+        allow_steps: ``bool``. Allow a partial recovery to write in several steps if concurrent changes keep its atomic
+            write from succeeding.
         dry_run: ``bool``. Check everything and report each change, but change nothing.
-        max_response_bytes: ``int``. The largest message that the caller accepts, in bytes. 0: 4 MiB.
-        source_cluster: ``str``. The name or id of the cluster that `latest` means. Empty: this cluster, if the
-            repository has its snapshots.
-        request_id: ``str``. An id that the caller chooses, at most 100 characters. A repeated request with the same id
-            follows the same job.
-        upload_id: ``str``. Read the file that the caller has sent with Upload, in place of a repository.
-        expected_cluster_id: ``str``. Refuse the request with WRONG_CLUSTER if the coordinator belongs to a cluster with
-            another id. Empty: no check.
-        change_limit: ``int``. In the dry run of a part, send only about so many changes. 0: all.
-        at: ``RecoveryTarget | None``. Recover the state at this target, and not that of the snapshot.
-        point: ``ResolvedTarget | None``. What `at` means. The coordinator sets it once for each job, and ignores it in
-            a request.
+        max_response_bytes: ``int``. The maximum message size in bytes. Defaults to 4 MiB.
+        source_cluster: ``str``. The name or id of the cluster that `latest` refers to. Defaults to this cluster, if the
+            repository contains its snapshots.
+        request_id: ``str``. An idempotency key of up to 100 characters. A retry with the same id follows the original
+            job.
+        upload_id: ``str``. Recover from a file that was sent with Upload, instead of from a repository.
+        expected_cluster_id: ``str``. If set, a coordinator of any other cluster rejects the request with WRONG_CLUSTER.
+        change_limit: ``int``. The approximate maximum number of changes to report in the dry run of a partial recovery,
+            or 0 for no limit.
+        at: ``RecoveryTarget | None``. Recover to this point in time, instead of to the time of the snapshot.
+        point: ``ResolvedTarget | None``. The recovery point that `at` resolves to. The coordinator sets it once per
+            job. Ignored in requests.
     """
 
     repository: str
@@ -1227,15 +1244,16 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
 
 
 class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recovery):
-    """What only the job of a recovery or an undo has.
+    """The details of a recovery or undo job.
 
     Attributes:
         request: ``RecoverRequest | None``. The request, with the id of the snapshot that was chosen.
         progress: ``RecoveryProgress | None``.
-        report: ``RecoveryReport | None``. Only with SUCCEEDED.
-        writing: ``bool``. The job may have begun to write.
-        version_floor: ``int``. A recovery in steps, or with OVERWRITE, gives its records at least this version. A job
-            with the same request as an unfinished one inherits it, and so recognises them. 0: nothing is written yet.
+        report: ``RecoveryReport | None``. Set only if the job succeeded.
+        writing: ``bool``. Whether the job may have started writing.
+        version_floor: ``int``. The minimum version of records written by a multi-step or OVERWRITE recovery, or 0 if
+            nothing was written yet. A job that repeats an unfinished request inherits this value, so that it can
+            recognise the records already written.
         start_index: ``int``. The log index of the last read before the first write. It is set and inherited with
             `version_floor`.
     """
@@ -1252,8 +1270,8 @@ class RecoveryProgress(Model[recovery_job_pb2.RecoveryProgress], message=recover
     """The model of the message RecoveryProgress.
 
     Attributes:
-        step: ``str``. For people: what the recovery does now, such as `load`.
-        done: ``int``. In records. `total` is 0 if the step has no progress.
+        step: ``str``. The current step, such as `load`, for display.
+        done: ``int``. Progress in records. `total` is 0 if the step does not report progress.
         total: ``int``.
     """
 
@@ -1263,15 +1281,15 @@ class RecoveryProgress(Model[recovery_job_pb2.RecoveryProgress], message=recover
 
 
 class RecoveryReport(Model[recovery_job_pb2.RecoveryReport], message=recovery_job_pb2.RecoveryReport):
-    """What a recovery has done, or what a dry run would do. It has no values of records.
+    """What a recovery did or, in a dry run, would do. It contains no record values.
 
     Attributes:
-        database: ``str``. The database in the cluster.
+        database: ``str``. The target database.
         records: ``int``. The number of records that were written.
         whole_database: ``WholeDatabaseReport | None``.
         part: ``PartReport | None``.
-        statement_id: ``str``. For a part: the id of its writes in the history, with which they can be undone. 0:
-            nothing was written.
+        statement_id: ``str``. The statement id of a partial recovery, which you can use to undo it, or 0 if nothing was
+            written.
     """
 
     database: str
@@ -1282,12 +1300,12 @@ class RecoveryReport(Model[recovery_job_pb2.RecoveryReport], message=recovery_jo
 
 
 class RecoverySelection(Model[recovery_job_pb2.RecoverySelection], message=recovery_job_pb2.RecoverySelection):
-    """A part of a database.
+    """Selects the records for a partial recovery.
 
     Attributes:
         classes: ``list[str]``.
         records: ``list[RID]``.
-        where: ``str``. A condition in SQL. It is tested on the snapshot.
+        where: ``str``. An SQL condition, evaluated against the records in the snapshot.
         with_links: ``int``. Also recover missing records that the selected ones link to, up to this depth.
     """
 
@@ -1298,14 +1316,14 @@ class RecoverySelection(Model[recovery_job_pb2.RecoverySelection], message=recov
 
 
 class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery_target_pb2.RecoveryTarget):
-    """A recovery point between snapshots, as a user names it. It needs the archive of a continuous backup. A request
-    with a target also has a snapshot id. With `latest`, the coordinator chooses the snapshot. With an id, the changes
-    are laid over that snapshot.
+    """The target of a point-in-time recovery, as specified by the user. It requires continuous backup. A request with a
+    target also specifies a snapshot id. With `latest`, the coordinator chooses the base snapshot. With an explicit id,
+    the archived changes are replayed on top of that snapshot.
 
     Attributes:
         time: ``datetime | None``. The state after the last change up to this time.
         position: ``str | None``. The state after the change at this position.
-        end: ``bool | None``. The newest state that the repository can restore.
+        end: ``bool | None``. The latest state that can be restored from the repository.
         before_statement: ``str | None``. The state before the first change of the statement with this id.
     """
 
@@ -1331,7 +1349,7 @@ class ReleaseSpaceResponse(Model[node_pb2.ReleaseSpaceResponse], message=node_pb
     """The model of the message ReleaseSpaceResponse.
 
     Attributes:
-        views: ``int``. How many views were ended, and how many checkpoints were removed.
+        views: ``int``. The number of views that were closed, and the number of checkpoints that were deleted.
         checkpoints: ``int``.
     """
 
@@ -1344,7 +1362,7 @@ class Repair(Model[node_pb2.RepairStatus.Repair], message=node_pb2.RepairStatus.
 
     Attributes:
         finished: ``datetime | None``.
-        cause: ``str``. What was wrong. The text contains no data.
+        cause: ``str``. A description of the damage. It contains no record data.
     """
 
     finished: datetime | None
@@ -1352,16 +1370,16 @@ class Repair(Model[node_pb2.RepairStatus.Repair], message=node_pb2.RepairStatus.
 
 
 class RepairStatus(Model[node_pb2.RepairStatus], message=node_pb2.RepairStatus):
-    """The comparison of a node with the other replicas, and its repairs. During a repair, a node answers every call
-    with NODE_REPAIRING.
+    """The results of comparing a node with the other replicas, and its repair history. During a repair, the node
+    rejects every call with NODE_REPAIRING.
 
     Attributes:
         repairs: ``list[Repair]``. The repairs of the store and of the Raft log in the last 24 hours, oldest first.
-        compared_index: ``int``. The log index of the last comparison since the node started. 0: none.
+        compared_index: ``int``. The log index of the last comparison since the node started, or 0 if there was none.
         tied_nodes: ``list[int]``. The voters whose rolling checksums differ from this node's, if no majority agrees
             with either side.
-        obstacle: ``str``. Not empty: the store is damaged or has diverged, and this is why its repair has not begun.
-        store_replaced: ``datetime | None``. When a repair last replaced the store. None: never.
+        obstacle: ``str``. If the store is damaged or has diverged, the reason why its repair has not started.
+        store_replaced: ``datetime | None``. When a repair last replaced the store. None if never.
     """
 
     repairs: list[Repair]
@@ -1380,10 +1398,10 @@ class ReplicaLease(Model[node_pb2.ReplicaLease], message=node_pb2.ReplicaLease):
         reason: ``str``.
         acquired: ``datetime | None``. Log time.
         expires: ``datetime | None``.
-        epoch: ``int``. The log index at which the lease was granted. So a later lease has a higher epoch, and requests
-            with an old epoch are refused.
-        keep_serving: ``bool``. The node is not drained. The lease only determines whose checkpoint may be used, and by
-            which job.
+        epoch: ``int``. The log index at which the lease was granted. It acts as a fencing token: later leases have
+            higher epochs, and requests with an old epoch are rejected.
+        keep_serving: ``bool``. If true, the node is not drained. The lease only determines which job may use which
+            node's checkpoint.
         soft: ``bool``. As in AcquireLeaseRequest.
     """
 
@@ -1402,14 +1420,14 @@ class Replication(Model[changes_pb2.Replication], message=changes_pb2.Replicatio
 
     Attributes:
         role: ``Literal['unspecified', 'primary', 'standby', 'demoted']``.
-        source: ``StandbySource | None``. Set if the cluster is a standby, or was one. Then `cursor` says how far it has
-            followed.
+        source: ``StandbySource | None``. Set if the cluster is or was a standby. `cursor` then shows how much of the
+            archive it has applied.
         cursor: ``ArchiveCursor | None``.
         demoted_at: ``str | None``. Only for a demoted cluster: the position of the demotion in its own log.
-        successor_id: ``str``. Only for a demoted cluster: the id of the standby that was promoted. Empty: none is
+        successor_id: ``str``. Only for a demoted cluster: the id of the standby that was promoted. Empty if none is
             known.
-        open_statements: ``list[OpenStatement]``. The statements of the primary that lacked their last write at
-            `cursor`: at most 20, from the last hour before it.
+        open_statements: ``list[OpenStatement]``. The primary's statements that were only partially applied at `cursor`.
+            Lists up to 20, from the preceding hour.
     """
 
     role: Literal['unspecified', 'primary', 'standby', 'demoted']
@@ -1424,10 +1442,11 @@ class RepositoryProtection(Model[node_pb2.RepositoryProtection], message=node_pb
     """The identity, encryption and locks of a repository.
 
     Attributes:
-        id: ``str``. Random, and made when the repository is created. Empty in a request: any repository with at least
-            this protection.
+        id: ``str``. A random id, generated when the repository is created. In a request, an empty id matches any
+            repository with at least this protection.
         encrypted: ``bool``.
-        lock_days: ``int``. For how many days after its backup a snapshot cannot be deleted. 0: no locks.
+        lock_days: ``int``. The number of days for which a new snapshot is locked against deletion, or 0 if snapshots
+            are not locked.
     """
 
     id: str
@@ -1441,16 +1460,16 @@ class RepositoryStatus(Model[snapshots_pb2.RepositoryStatus], message=snapshots_
     Attributes:
         name: ``str``.
         address: ``str``.
-        expected: ``RepositoryProtection | None``. What the cluster remembers. Without an id, the address is new, and
-            this is the minimum.
-        actual: ``RepositoryProtection | None``. What the storage has now. Missing if the coordinator cannot open the
-            repository.
-        error_reason: ``str``. Why the repository is refused: the reason and the fields of the error. Empty: it can be
-            used.
+        expected: ``RepositoryProtection | None``. The identity and protection that the cluster has recorded. If the id
+            is empty, the address is new, and this is the minimum required protection.
+        actual: ``RepositoryProtection | None``. The current identity and protection. Unset if the coordinator cannot
+            open the repository.
+        error_reason: ``str``. The error reason if the repository cannot be used, and otherwise empty. `error_fields`
+            contains the details.
         error_fields: ``dict[str, str]``.
-        kits: ``KitReceipts | None``. Missing if the coordinator cannot open the repository.
-        stored_bytes: ``int | None``. The size of all snapshots and change files. Missing without `measure`, or if the
-            listing fails or takes over 10 s.
+        kits: ``KitReceipts | None``. Unset if the coordinator cannot open the repository.
+        stored_bytes: ``int | None``. The total size of snapshots and change files. Set only with `measure`, and if the
+            listing succeeds within 10 s.
         address_with_profile: ``str``. `address` with the profile whose credentials the coordinator uses, if it has one.
     """
 
@@ -1466,13 +1485,14 @@ class RepositoryStatus(Model[snapshots_pb2.RepositoryStatus], message=snapshots_
 
 
 class RepositoryWait(Model[node_pb2.RepositoryWait], message=node_pb2.RepositoryWait):
-    """A request to a repository that has not ended yet.
+    """A pending repository request.
 
     Attributes:
         operation: ``str``. For example "writing packs/…".
-        elapsed: ``timedelta``. Since the request began or, if there is a problem, since the problem began.
-        problem: ``str``. The cause of an outage, for people. Empty: the request is within its deadline.
-        is_overdue: ``bool``. The request is past its deadline, and cannot end by itself. A dead mount reports no error.
+        elapsed: ``timedelta``. The time since the request started or, if there is a problem, since the problem started.
+        problem: ``str``. A human-readable cause of the outage. Empty while the request is within its deadline.
+        is_overdue: ``bool``. The request is past its deadline and cannot time out by itself, because a hung mount
+            returns no error.
     """
 
     operation: str
@@ -1482,15 +1502,15 @@ class RepositoryWait(Model[node_pb2.RepositoryWait], message=node_pb2.Repository
 
 
 class RequestRate(Model[node_pb2.RequestRate], message=node_pb2.RequestRate):
-    """The requests that clients have sent to the service Records of one node, in each complete second, the oldest
-    second first. Both lists have the same length. They are shorter than requested if the node has started since then.
-    Each part of a combined call is one request. Refused requests and the coordinators' own requests do not count.
+    """The number of client requests to one node's Records service in each complete second, oldest first. Both lists
+    have the same length, and are shorter than requested if the node started recently. Each part of a Combine call
+    counts as one request. Rejected requests and the coordinators' own requests are not counted.
 
     Attributes:
         reads: ``list[int]``.
         writes: ``list[int]``.
-        age: ``timedelta``. How long ago the last of these seconds ended. With it, a caller can compare nodes whose
-            clocks differ.
+        age: ``timedelta``. How long ago the last reported second ended. Use it to align the data of nodes whose clocks
+            differ.
     """
 
     reads: list[int]
@@ -1499,16 +1519,17 @@ class RequestRate(Model[node_pb2.RequestRate], message=node_pb2.RequestRate):
 
 
 class ResolvedTarget(Model[recovery_target_pb2.ResolvedTarget], message=recovery_target_pb2.ResolvedTarget):
-    """What a target means: a snapshot, and the archived changes after it up to a position.
+    """The recovery point that a target resolves to: a snapshot, plus the archived changes up to a position.
 
     Attributes:
         snapshot_id: ``str``.
         cluster_id: ``str``.
         position: ``str | None``.
-        time: ``datetime | None``. The time: a time at which the cluster had this state.
-        warnings: ``list[str]``. For people. For example, the position is inside a statement, or a gap follows it.
-        fallback_snapshot_id: ``str``. An earlier snapshot that gives the same position, in case `snapshot_id` is
-            damaged. Empty: there is none.
+        time: ``datetime | None``. A time at which the cluster was in this state.
+        warnings: ``list[str]``. Human-readable warnings, for example that the position is in the middle of a statement,
+            or is followed by a gap.
+        fallback_snapshot_id: ``str``. An earlier snapshot from which the same position can be restored if `snapshot_id`
+            is damaged. Empty if there is none.
     """
 
     snapshot_id: str
@@ -1520,21 +1541,20 @@ class ResolvedTarget(Model[recovery_target_pb2.ResolvedTarget], message=recovery
 
 
 class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb2.ResolvedUndo):
-    """The statements that an UndoSelection means.
+    """The statements that an UndoSelection resolves to.
 
     Attributes:
-        total: ``StatementSummary | None``. The sum of the statements, with the id of the oldest.
+        total: ``StatementSummary | None``. The combined summary of all statements, with the id of the oldest.
         ids: ``list[str]``. The statements to undo, in the order of their last writes.
-        schema_ids: ``list[str]``. The selected changes of the schema. They cannot be undone, so the undo fails or skips
-            them.
-        had_steps: ``bool``. One of the statements took several writes.
-        database_id: ``int``. The `Database.id` that the statements have changed.
-        earlier_ranges: ``list[ArchiveRange]``. The history from the recovery point to the first write of the
-            statements. Empty, unless they are between a promotion and the first snapshot after it.
-        selected_ranges: ``list[ArchiveRange]``. The history from their first write to their last one.
+        schema_ids: ``list[str]``. The selected schema changes. They cannot be undone, so the undo fails or skips them.
+        had_steps: ``bool``. Whether any of the statements consisted of several writes.
+        database_id: ``int``. The `Database.id` of the database that the statements changed.
+        earlier_ranges: ``list[ArchiveRange]``. The history from the recovery point to the first selected write. Empty
+            unless the statements ran between a promotion and the first snapshot after it.
+        selected_ranges: ``list[ArchiveRange]``. The history from the first selected write to the last.
         later_ranges: ``list[ArchiveRange]``. The rest of the history.
         unarchived_range: ``ArchiveRange | None``. Set if the cluster has no archive yet, and no database has changed
-            since its promotion. Only an attempt that continues an interrupted one needs these changes.
+            since its promotion. These changes are needed only to resume an interrupted attempt.
     """
 
     total: StatementSummary | None
@@ -1549,13 +1569,13 @@ class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb
 
 
 class RestoreExclusions(Model[node_pb2.RestoreExclusions], message=node_pb2.RestoreExclusions):
-    """The parts of a snapshot that a restore leaves out.
+    """The parts of a snapshot that a restore excludes.
 
     Attributes:
         databases: ``list[str]``.
-        indexes: ``list[str]``. Each has the form DATABASE/INDEX.
-        users: ``bool``. Users, roles and tokens.
-        staging: ``bool``. The duty to continue the backups of the old cluster: the new one is for staging, so its
+        indexes: ``list[str]``. The indexes to exclude, each as DATABASE/INDEX.
+        users: ``bool``. Exclude users, roles and tokens.
+        staging: ``bool``. The new cluster is for staging. It need not continue the old cluster's backups, so its
             policies may stay paused.
     """
 
@@ -1570,20 +1590,20 @@ class RestoreNodeRequest(Model[node_pb2.RestoreNodeRequest], message=node_pb2.Re
 
     Attributes:
         repository: ``str``.
-        protection: ``RepositoryProtection | None``. The node refuses a repository that differs from this. Missing: only
-            the node's own key decides.
+        protection: ``RepositoryProtection | None``. The node rejects a repository that does not match. If unset, the
+            node checks only against its own key.
         snapshot_id: ``str``.
         cluster_id: ``str``. The id of the new cluster.
         members: ``list[Member]``.
         exclusions: ``RestoreExclusions | None``.
-        with_users: ``bool``. Load the users of the snapshot. All members must get the same value. Without it, the node
-            only checks them.
+        with_users: ``bool``. Restore the users in the snapshot. If false, they are only verified. All members must
+            receive the same value.
         until: ``str | None``. Also load the archived changes after the snapshot, up to this position.
-        standby: ``StandbySource | None``. Set: the new cluster is a standby of this archive.
+        standby: ``StandbySource | None``. If set, the new cluster is a standby that follows this archive.
         repository_name: ``str``. The coordinator's name for the repository, and the content id of the snapshot. The
             node only records them.
         content_id: ``str``.
-        is_drill: ``bool``. The restore is a drill, and is never repeated on this node. So the node does not keep its
+        is_drill: ``bool``. The restore is a drill. It is never retried on this node, so the node does not keep its
             downloads.
     """
 
@@ -1602,12 +1622,12 @@ class RestoreNodeRequest(Model[node_pb2.RestoreNodeRequest], message=node_pb2.Re
 
 
 class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
-    """What a restore into waiting nodes does about users.
+    """How a restore into waiting nodes handles users.
 
     Attributes:
-        with_users: ``bool``. The new cluster gets the users of the snapshot.
-        staging: ``bool``. The request or the configuration of a node asks for a staging cluster.
-        point_manifest: ``str``. Only from PlanRestore: as in RestoreProgress.
+        with_users: ``bool``. Whether the users in the snapshot are restored.
+        staging: ``bool``. Whether the request or a node's configuration specifies a staging cluster.
+        point_manifest: ``str``. See RestoreProgress. Set only by PlanRestore.
     """
 
     with_users: bool
@@ -1628,12 +1648,13 @@ class RestoreProgress(Model[node_pb2.RestoreProgress], message=node_pb2.RestoreP
         done: ``bool``.
         step: ``Literal['unspecified', 'load', 'index', 'check', 'copy']``.
         records_checked: ``int``.
-        repository_wait: ``RepositoryWait | None``. Set while a request of the node to the repository is pending.
-        failure: ``str``. Set by the coordinator. Not empty: why this node has failed. The other nodes continue.
-        exclusions: ``RestoreExclusions | None``. What the node leaves out.
+        repository_wait: ``RepositoryWait | None``. Set while the node is waiting for a repository request.
+        failure: ``str``. Why the restore failed on this node, if it did. The other nodes continue. Set by the
+            coordinator.
+        exclusions: ``RestoreExclusions | None``. The parts of the snapshot that the node excludes.
         plan: ``RestorePlan | None``. Set by the coordinator.
-        point_manifest: ``str``. Only with `until`, after the changes were read: a manifest that describes the state
-            there, and names no objects.
+        point_manifest: ``str``. A manifest that describes the state at `until`, and references no objects. Set only if
+            the request specifies `until`, once the changes have been read.
     """
 
     node_id: int
@@ -1659,9 +1680,8 @@ class RetentionDecision(Model[retention_pb2.RetentionDecision], message=retentio
         snapshot_id: ``str``.
         at: ``datetime | None``. The time of the snapshot's log position.
         keep: ``bool``.
-        reasons: ``list[str]``. All reasons for keeping it, or for deleting it.
-        repository: ``str``. The name of the repository that has the snapshot. Only in the answers of `Plan` and
-            `Apply`.
+        reasons: ``list[str]``. All reasons why the snapshot is kept or deleted.
+        repository: ``str``. The name of the repository that contains the snapshot. Set only by `Plan` and `Apply`.
     """
 
     snapshot_id: str
@@ -1676,14 +1696,14 @@ class RetentionRules(Model[policies_pb2.RetentionRules], message=policies_pb2.Re
 
     Attributes:
         keep_last: ``int``.
-        hourly: ``int``. hourly, daily, weekly, monthly, yearly: for so many hours, days... that have a snapshot, keep
-            the last one of each. The time zone is that of the schedule.
+        hourly: ``int``. Keep the last snapshot from each of the N most recent hours that have a snapshot. `daily`,
+            `weekly`, `monthly` and `yearly` work the same way. Periods are based on the schedule's time zone.
         daily: ``int``.
         weekly: ``int``.
         monthly: ``int``.
         yearly: ``int``.
         within: ``timedelta``. Keep all snapshots that are younger than this.
-        minimum: ``int``. Keep at least so many snapshots, whatever the other rules say. 0: 1.
+        minimum: ``int``. Keep at least this many snapshots, regardless of the other rules. Defaults to 1.
     """
 
     keep_last: int
@@ -1700,15 +1720,16 @@ class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
     """The model of the message Schedule.
 
     Attributes:
-        cron: ``str | None``. Five fields, as in cron(8), in the time zone `zone`.
+        cron: ``str | None``. A five-field cron expression, evaluated in the time zone `zone`.
         every: ``timedelta | None``.
-        zone: ``str``. A name of the IANA time zone database. Empty: UTC; for a drill, the zone of its policy.
+        zone: ``str``. An IANA time zone name. Defaults to UTC or, for a drill, to the policy's time zone.
         jitter: ``timedelta``. Backups of policies with the same schedule are spread over this time.
         overlap: ``Literal['unspecified', 'skip', 'wait', 'cancel']``.
         missed: ``Literal['unspecified', 'run once', 'skip']``.
-        retries: ``int | None``. Number of retries after a failure. After the last one, the policy raises its alarm. Not
-            set: 3; for a drill, 0.
-        retry_pause: ``timedelta``. The pause before the first retry. It doubles before each further retry. 0: a minute.
+        retries: ``int | None``. The number of retries after a failure. If all fail, the policy raises an alarm.
+            Defaults to 3, or to 0 for a drill.
+        retry_pause: ``timedelta``. The delay before the first retry, which doubles with each further retry. Defaults to
+            one minute.
     """
 
     cron: str | None
@@ -1722,15 +1743,16 @@ class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
 
 
 class ScrubStatus(Model[node_pb2.ScrubStatus], message=node_pb2.ScrubStatus):
-    """The scrub reads the whole store of a node regularly, to find damage. Times are The time on the node's clock.
+    """The status of the scrub, which periodically reads a node's whole store to detect damage.  They are based on the
+    node's clock.
 
     Attributes:
-        period: ``timedelta``. Damage is found within this time.
-        completed: ``datetime | None``. When the last pass ended that found no damage. None: this store has had none.
-        deadline: ``datetime | None``. The next pass must have ended by then. Afterwards the scrub is overdue.
-        started: ``datetime | None``. When the running pass began. None: none runs.
-        damage: ``str``. Not empty: the last pass found this damage. The text contains no data.
-        obstacle: ``str``. Not empty: why the pass makes no progress.
+        period: ``timedelta``. The scrub interval. Damage is detected within this time.
+        completed: ``datetime | None``. When the last clean pass finished, or None if this store has not had one.
+        deadline: ``datetime | None``. The scrub is overdue if the next pass has not finished by this time.
+        started: ``datetime | None``. When the current pass started, or None if no pass is running.
+        damage: ``str``. The damage that the last pass found, if any. The description contains no record data.
+        obstacle: ``str``. What is blocking the pass, if anything.
     """
 
     period: timedelta
@@ -1746,34 +1768,36 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
 
     Attributes:
         id: ``str``.
-        content_id: ``str``. Depends on the records alone. Snapshots with the same content have the same id.
+        content_id: ``str``. A digest that depends only on the records, so snapshots with identical content have the
+            same content id.
         log_position: ``CheckpointPosition | None``.
         cluster_id: ``str``.
-        node_id: ``int``. The replica that was read.
+        node_id: ``int``. The replica that was backed up.
         started: ``datetime | None``.
         ended: ``datetime | None``.
         pages: ``int``.
-        pages_uploaded: ``int``. The other pages were already in the repository.
+        pages_uploaded: ``int``. The number of pages uploaded. The remaining pages were already in the repository.
         records: ``int``.
         bytes_raw: ``int``. Size of all pages before compression.
         bytes_uploaded: ``int``.
-        bytes_downloaded: ``int``. Bytes of packs that the backup has fetched from the repository, mostly the signatures
-            for deltas.
-        delta_pages: ``int``. Pages that the snapshot stores as a difference to an older version.
+        bytes_downloaded: ``int``. Pack bytes that the backup downloaded from the repository, mostly signatures for
+            computing deltas.
+        delta_pages: ``int``. The number of pages stored as deltas against an older version.
         databases: ``list[str]``.
-        complete: ``bool``. `databases` are all databases that the cluster had.
-        verified: ``datetime | None``. Time of the last successful restore drill, if no later one has failed. None:
+        complete: ``bool``. Whether the snapshot contains all of the cluster's databases.
+        verified: ``datetime | None``. Time of the last successful restore drill, if no later one has failed. None if
             never verified.
-        policy: ``str``. The policy that started the backup. Empty: a manual backup.
-        pinned: ``str``. Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty: not pinned.
-        damage: ``str``. Why the manifest cannot be read. Then only `id` is set, and the snapshot cannot be restored.
-        cluster_name: ``str``. The name of the cluster `cluster_id`.
-        protection: ``RepositoryProtection | None``. Of the snapshot's repository.
-        manifest: ``str``. The manifest, byte by byte as in the repository. A caller who may not read all databases gets
-            only the names of its policies.
-        point: ``ResolvedTarget | None``. What `at` means.
-        sole_base_end: ``datetime | None``. Without this snapshot, the times from it up to this time could not be
-            restored. None: there are none.
+        policy: ``str``. The policy that started the backup. Empty for a manual backup.
+        pinned: ``str``. Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty if not pinned.
+        damage: ``str``. If set, the reason why the manifest is unreadable. The snapshot cannot be restored, and only
+            `id` is filled in.
+        cluster_name: ``str``. The name of the cluster that the snapshot was taken from.
+        protection: ``RepositoryProtection | None``. The encryption and lock settings of the snapshot's repository.
+        manifest: ``str``. The manifest, exactly as stored in the repository. For callers who may not read all
+            databases, its policies are reduced to their names.
+        point: ``ResolvedTarget | None``. The recovery point that `at` resolves to.
+        sole_base_end: ``datetime | None``. The end of the period that can be restored only from this snapshot. None if
+            there is no such period.
     """
 
     id: str
@@ -1808,7 +1832,7 @@ class SnapshotExplanation(Model[snapshots_pb2.SnapshotExplanation], message=snap
 
     Attributes:
         decision: ``RetentionDecision | None``.
-        policy: ``str``. The policy that started the backup. Empty: a manual backup.
+        policy: ``str``. The policy that started the backup. Empty for a manual backup.
     """
 
     decision: RetentionDecision | None
@@ -1820,29 +1844,31 @@ class SnapshotSummary(Model[snapshots_pb2.SnapshotSummary], message=snapshots_pb
 
     Attributes:
         id: ``str``.
-        content_id: ``str``. Depends on the records alone. Snapshots with the same content have the same id.
+        content_id: ``str``. A digest that depends only on the records, so snapshots with identical content have the
+            same content id.
         log_position: ``CheckpointPosition | None``.
         cluster_id: ``str``.
-        node_id: ``int``. The replica that was read.
+        node_id: ``int``. The replica that was backed up.
         started: ``datetime | None``.
         ended: ``datetime | None``.
         pages: ``int``.
-        pages_uploaded: ``int``. The other pages were already in the repository.
+        pages_uploaded: ``int``. The number of pages uploaded. The remaining pages were already in the repository.
         records: ``int``.
         bytes_raw: ``int``. Size of all pages before compression.
         bytes_uploaded: ``int``.
-        bytes_downloaded: ``int``. Bytes of packs that the backup has fetched from the repository, mostly the signatures
-            for deltas.
-        delta_pages: ``int``. Pages that the snapshot stores as a difference to an older version.
+        bytes_downloaded: ``int``. Pack bytes that the backup downloaded from the repository, mostly signatures for
+            computing deltas.
+        delta_pages: ``int``. The number of pages stored as deltas against an older version.
         databases: ``list[str]``.
-        complete: ``bool``. `databases` are all databases that the cluster had.
-        verified: ``datetime | None``. Time of the last successful restore drill, if no later one has failed. None:
+        complete: ``bool``. Whether the snapshot contains all of the cluster's databases.
+        verified: ``datetime | None``. Time of the last successful restore drill, if no later one has failed. None if
             never verified.
-        policy: ``str``. The policy that started the backup. Empty: a manual backup.
-        pinned: ``str``. Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty: not pinned.
-        damage: ``str``. Why the manifest cannot be read. Then only `id` is set, and the snapshot cannot be restored.
-        cluster_name: ``str``. The name of the cluster `cluster_id`.
-        protection: ``RepositoryProtection | None``. Of the snapshot's repository.
+        policy: ``str``. The policy that started the backup. Empty for a manual backup.
+        pinned: ``str``. Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty if not pinned.
+        damage: ``str``. If set, the reason why the manifest is unreadable. The snapshot cannot be restored, and only
+            `id` is filled in.
+        cluster_name: ``str``. The name of the cluster that the snapshot was taken from.
+        protection: ``RepositoryProtection | None``. The encryption and lock settings of the snapshot's repository.
     """
 
     id: str
@@ -1870,14 +1896,14 @@ class SnapshotSummary(Model[snapshots_pb2.SnapshotSummary], message=snapshots_pb
 
 
 class SpaceHolder(Model[node_pb2.SpaceHolder], message=node_pb2.SpaceHolder):
-    """A view or a checkpoint that keeps tables which the store no longer needs.
+    """A view or checkpoint that prevents obsolete table files from being deleted.
 
     Attributes:
         kind: ``Literal['unspecified', 'view', 'backup', 'state transfer']``.
         name: ``str``. The client's address for a view, the epoch for a backup, and the checkpoint's id for a state
             transfer.
         age: ``timedelta``. How long a view has been open.
-        bytes: ``int``. About how many bytes it keeps. Other holders may keep the same bytes.
+        bytes: ``int``. The approximate number of bytes held. Several holders may share the same bytes.
     """
 
     kind: Literal['unspecified', 'view', 'backup', 'state transfer']
@@ -1892,9 +1918,10 @@ class StandbySource(Model[changes_pb2.StandbySource], message=changes_pb2.Standb
     Attributes:
         cluster_id: ``str``.
         timeline_id: ``str``.
-        repository: ``str``. A name in the configuration of the standby's coordinators.
-        with_users: ``bool``. Changes of users are applied, too.
-        staging: ``bool``. The promotion is a rehearsal, and writes no marker.
+        repository: ``str``. The repository name, as configured on the standby's coordinators.
+        with_users: ``bool``. Whether changes to users are replicated too.
+        staging: ``bool``. Whether this is a staging standby. Promoting it is only a rehearsal, and writes no promotion
+            marker.
     """
 
     cluster_id: str
@@ -1905,7 +1932,7 @@ class StandbySource(Model[changes_pb2.StandbySource], message=changes_pb2.Standb
 
 
 class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
-    """A change of the serving state, for people.
+    """A change of the serving state, for display.
 
     Attributes:
         state: ``Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore']``.
@@ -1919,13 +1946,13 @@ class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
 
 
 class StateTransferStatus(Model[node_pb2.StateTransferStatus], message=node_pb2.StateTransferStatus):
-    """The leader sends its store to a node that is new, or far behind.
+    """A state transfer, in which the leader sends its store to a node that is new or far behind.
 
     Attributes:
         node_id: ``int``. The receiver.
-        write_limit: ``int``. The bytes of writes that the leader accepts in a second, so that this transfer ends. 0: no
-            limit.
-        obstacle: ``str``. Not empty: why the transfer does not end.
+        write_limit: ``int``. The rate in bytes per second to which the leader throttles writes so that this transfer
+            can finish, or 0 for no limit.
+        obstacle: ``str``. What is preventing the transfer from finishing, if anything.
     """
 
     node_id: int
@@ -1934,27 +1961,29 @@ class StateTransferStatus(Model[node_pb2.StateTransferStatus], message=node_pb2.
 
 
 class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.StatementSummary):
-    """What a statement or a transaction has changed in one database. It has no values of records, and no SQL text.
+    """A summary of what a statement or transaction changed in one database. It contains no record values and no SQL
+    text.
 
     Attributes:
         id: ``str``.
-        user: ``str``. Empty: the cluster has no users.
+        user: ``str``. Empty if the cluster has no users.
         database: ``str``. The name of the database after the statement.
-        first: ``str | None``. Its first write and its last one.
+        first: ``str | None``. The positions and times of the statement's first and last writes.
         last: ``str | None``.
         first_time: ``datetime | None``.
         last_time: ``datetime | None``.
-        created: ``int``. Numbers of records. A record counts once for each write that has changed it.
+        created: ``int``. Record counts. A record is counted once for each write that changed it.
         updated: ``int``.
         deleted: ``int``.
-        classes: ``list[str]``. The 10 classes with the most changed records, and the number of the others.
+        classes: ``list[str]``. The 10 classes with the most changed records. `more_classes` counts the remaining
+            classes.
         more_classes: ``int``.
-        changes_schema: ``bool``. It has changed the definition, the name or the existence of the database.
-        drops_records: ``bool``. It has dropped the database, or record clusters. `classes` has their classes, but their
-            records are not counted.
-        description: ``str``. Only GetHistory sets these two, because they need RIGHT_READ. For people: what the
-            statement has done, such as "updated 3 Item (price)".
-        fields: ``list[str]``. The changed fields that `description` names, such as "Item.price".
+        changes_schema: ``bool``. Whether the statement created, altered, renamed or dropped the database.
+        drops_records: ``bool``. Whether the statement dropped the database or any record clusters. The affected classes
+            are listed in `classes`, but the dropped records are not counted.
+        description: ``str``. A human-readable summary, such as "updated 3 Item (price)". Only GetHistory sets
+            `description` and `fields`, because they require RIGHT_READ.
+        fields: ``list[str]``. The changed fields that `description` mentions, such as "Item.price".
     """
 
     id: str
@@ -1976,19 +2005,19 @@ class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.
 
 
 class StepProgress(Model[jobs_pb2.StepProgress], message=jobs_pb2.StepProgress):
-    """How far one step of a job is. A backup spends nearly all of its time in the step `snapshot`.
+    """The progress of one job step. A backup spends nearly all of its time in the `snapshot` step.
 
     Attributes:
         percent: ``int``. 0 to 100. It stays 0 if `total` is unknown.
-        remaining: ``timedelta | None``. An estimate from the rate of the last 30 seconds. Missing while there is no
-            rate, or no `total`.
+        remaining: ``timedelta | None``. The estimated time remaining, based on the last 30 seconds. Unset while the
+            rate or `total` is unknown.
         done: ``int``.
-        total: ``int``. 0: unknown.
-        unit: ``str``. What `done` and `total` count: `pages`, `packs`, `records` or `entries`. Empty: the step counts
-            nothing.
+        total: ``int``. 0 if unknown.
+        unit: ``str``. The unit of `done` and `total`: `pages`, `packs`, `records` or `entries`. Empty if the step does
+            not count its work.
         uploaded_bytes: ``int``. Only for a backup: the bytes that this attempt has uploaded so far.
-        repository_wait: ``RepositoryWait | None``. Set while a request to the repository fails, or has been running for
-            some seconds.
+        repository_wait: ``RepositoryWait | None``. Set while a repository request is failing, or has been pending for
+            several seconds.
     """
 
     percent: int
@@ -2016,11 +2045,11 @@ class TokenInfo(Model[users_pb2.TokenInfo], message=users_pb2.TokenInfo):
     """The model of the message TokenInfo.
 
     Attributes:
-        id: ``str``. The first 16 hexadecimal digits of the token's SHA-256. They are no secret. The replicated state
-            has all digits.
+        id: ``str``. The first 16 hexadecimal digits of the token's SHA-256 hash, which are not secret. The replicated
+            state stores the full hash.
         description: ``str``.
         created: ``datetime | None``.
-        expires: ``datetime | None``. None: never.
+        expires: ``datetime | None``. When the token expires, or None if it never does.
     """
 
     id: str
@@ -2030,15 +2059,17 @@ class TokenInfo(Model[users_pb2.TokenInfo], message=users_pb2.TokenInfo):
 
 
 class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_pb2.UndoSelection):
-    """Statements or transactions of one database in the history of this cluster: by their ids, or by time.
+    """Selects statements or transactions from the history of one database in this cluster, by id or by time.
 
     Attributes:
         statement_ids: ``list[str]``. At most 10,000, in any order.
         user: ``str | None``. Only the statements of this user.
-        since: ``datetime | None``. Without ids: each statement that wrote between this time, as a whole. `until` None:
-            until now. This needs `user`, or a database and `until`. It never selects an undo.
+        since: ``datetime | None``. If no ids are given, selects every statement that wrote between `since` and `until`.
+            `until` defaults to now. Statements are selected in full, and undos are never selected. Requires either
+            `user`, or both a database and `until`.
         until: ``datetime | None``.
-        resolved: ``ResolvedUndo | None``. The coordinator sets it once for each job, and ignores it in a request.
+        resolved: ``ResolvedUndo | None``. The selected statements. The coordinator sets this field once per job.
+            Ignored in requests.
     """
 
     statement_ids: list[str]
@@ -2052,7 +2083,7 @@ class UploadResponse(Model[recoveries_pb2.UploadResponse], message=recoveries_pb
     """The model of the message UploadResponse.
 
     Attributes:
-        received: ``int | None``. Number of received bytes of the file.
+        received: ``int | None``. The number of file bytes received so far.
         upload_id: ``str | None``.
     """
 
@@ -2067,8 +2098,8 @@ class User(Model[users_pb2.User], message=users_pb2.User):
         name: ``str``.
         roles: ``list[Literal['unspecified', 'reader', 'writer', 'developer', 'monitor', 'backup', 'operator', 'admin',
             'purger', 'auditor']]``.
-        databases: ``list[str]``. The databases that the user may use. Empty: all.
-        locked: ``bool``. The user cannot log in, and its tokens are refused.
+        databases: ``list[str]``. The databases that the user can access. If empty, all databases.
+        locked: ``bool``. If true, the user cannot log in, and existing tokens are rejected.
         created: ``datetime | None``.
         tokens: ``list[TokenInfo]``.
     """
@@ -2104,10 +2135,11 @@ class WholeDatabaseReport(Model[recovery_job_pb2.WholeDatabaseReport], message=r
     """The model of the message WholeDatabaseReport.
 
     Attributes:
-        replaced_database: ``str``. The database that had the name: its new name, in a dry run its present one, and its
-            records. Empty: there is none.
-        replaced_records: ``int``.
-        missing_indexes: ``list[str]``. Indexes that the snapshot lacks, because they were being built or had failed.
+        replaced_database: ``str``. The new name of the replaced database, or its current name in a dry run. Empty if no
+            database is replaced.
+        replaced_records: ``int``. The number of records in the replaced database.
+        missing_indexes: ``list[str]``. Indexes that are missing from the snapshot, because their build was still
+            running or had failed.
     """
 
     replaced_database: str

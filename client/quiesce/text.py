@@ -1,8 +1,8 @@
-"""Amounts, sizes and times as users write and read them, and text that is safe to print.
+"""Parses and formats amounts, sizes and times for users, and makes untrusted text safe to print.
 
-Drain reasons, names in manifests and records may contain escape sequences. These could clear the screen, rename the
-window or hide a line. `Output` and the daemons' logs pass all text through `escape_control_characters` or
-`escape_to_single_line`, so commands need not escape it.
+Drain reasons, names in manifests and records may contain terminal escape sequences, which could clear the screen,
+rename the window or hide a line. `Output` and the daemons' logs pass all text through `escape_control_characters` or
+`escape_to_single_line`, so individual commands do not need to escape it.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta, tzinfo
 
 DAY_MS = 24 * 3_600_000
-# The greatest values that the parsers accept. Greater ones would not fit into the protocol.
+# The largest values that the parsers accept. Larger values would not fit into the protocol's fields.
 _MAX_MS = 365_000 * DAY_MS
 _MAX_BYTES = (1 << 63) - 1
 _UNITS_MS = {"ms": 1, "s": 1_000, "min": 60_000, "m": 60_000, "h": 3_600_000, "d": DAY_MS, "w": 7 * DAY_MS}
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|min|m|h|d|w)\s*")
-# The ends of plural nouns, and those of their singular. The first that fits counts.
+# Maps plural suffixes to singular suffixes. The first match wins.
 _SINGULAR = {"ies": "y", "sses": "ss", "xes": "x", "s": ""}
 _SIZE = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
 def parse_duration_ms(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> int:
-    """Return the milliseconds of a duration such as `500ms`, `1h30m`, `1w` or `3 min 20 s`.
+    """Parse a duration such as `500ms`, `1h30m`, `1w` or `3 min 20 s` into milliseconds.
 
-    A number without a unit is refused, because people expect different units.
+    A number without a unit is rejected, because users would assume different units.
 
     Raises:
-        ValueError: the text is not a duration, or the duration is outside the limits.
+        ValueError: the string is not a duration, or the duration is out of range.
     """
     matches = list(_DURATION_PART.finditer(text.strip()))
     if not matches or "".join(match[0] for match in matches) != text.strip():
@@ -42,43 +42,47 @@ def parse_duration_ms(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> in
 
 
 def parse_size_bytes(text: str) -> int:
-    """Return the bytes of a size such as `800`, `50M` (10^6) or `50MiB` (2^20). ValueError if it is invalid."""
+    """Parse a size such as `800`, `50M` (10^6) or `50MiB` (2^20) into bytes. Raise ValueError if it is invalid."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"`{text}` is not a size. Examples: 50M, 64MiB")
-    base = 1024 if match[3] else 1000
-    value = float(match[1]) * float(base ** " kmgt".index(match[2].lower() or " "))
+    number, prefix, binary_marker = match.groups()
+    base = 1024 if binary_marker else 1000
+    exponent = ("", "k", "m", "g", "t").index(prefix.lower())
+    value = float(number) * float(base**exponent)
     if value > _MAX_BYTES:
-        raise ValueError(f"`{text}` is larger than any disk")
+        raise ValueError(f"`{text}` is too large. The size must be less than 8 EiB")
     return round(value)
 
 
 def format_duration(seconds: float) -> str:
-    """Return a measured duration with about three digits: `4.5 ms`, `1.64 s`, `3 min 20 s` or `2 d 5 h`."""
+    """Format a measured duration to about three significant digits: `4.5 ms`, `1.64 s`, `3 min 20 s` or `2 d 5 h`."""
     if seconds < 0.9995:
         return f"{round(seconds * 1000, 3):.3g} ms" if seconds > 0 else "0 s"
     if seconds < 59.95:
         return f"{seconds:.3g} s"
+    # Keep the two largest units, which are the first four words.
     return " ".join(format_exact_duration(round(seconds) * 1000).split()[:4])
 
 
 def format_exact_duration(value_ms: int) -> str:
-    """Return a duration that somebody has set, such as `1 h 30 min`. `parse_duration_ms` accepts the text."""
+    """Format a configured duration without rounding, such as `1 h 30 min`. `parse_duration_ms` accepts the result."""
     parts = []
     for unit in ("d", "h", "min", "s", "ms"):
         count, value_ms = divmod(value_ms, _UNITS_MS[unit])
-        parts += [f"{count} {unit}"] if count else []
+        if count:
+            parts.append(f"{count} {unit}")
     return " ".join(parts) or "0 s"
 
 
 def format_age(age_ms: int) -> str:
-    """Return how long ago something was, in its largest unit, such as `3 h ago`."""
+    """Format an age using only its largest unit, such as `3 h ago`."""
     count, unit, *_ = format_exact_duration(max(age_ms, 0) // 1000 * 1000).split()
     return f"{count} {unit} ago"
 
 
 def format_size(size_bytes: float) -> str:
-    """Return a number of bytes, such as `512 B` or `4.5 MiB`."""
+    """Format a size in bytes, such as `512 B` or `4.5 MiB`."""
     if size_bytes < 1023.5:
         return f"{size_bytes:.0f} B"
     for unit in ("KiB", "MiB", "GiB"):
@@ -89,30 +93,26 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_amount(value: float, unit: str = "") -> str:
-    """Return an amount with its unit, such as `12,345 records` or `1 record`. Bytes are shown as KiB, MiB and so on.
+    """Format an amount with its unit, such as `12,345 records` or `1 record`.
 
-    Args:
-        value: the amount.
-        unit: its unit in the plural.
+    Pass `unit` in the plural. The unit "bytes" is scaled to KiB, MiB and so on.
     """
     if unit == "bytes":
         return format_size(value)
     number = f"{value:,.0f}"
     if number == "1":
-        unit = next(
-            (
-                unit.removesuffix(plural_suffix) + singular_suffix
-                for plural_suffix, singular_suffix in _SINGULAR.items()
-                if unit.endswith(plural_suffix)
-            ),
-            unit,
-        )
+        for plural_suffix, singular_suffix in _SINGULAR.items():
+            if unit.endswith(plural_suffix):
+                unit = unit.removesuffix(plural_suffix) + singular_suffix
+                break
     return f"{number} {unit}".rstrip()
 
 
 def format_node_ids(ids: Collection[int]) -> str:
-    """Return node ids as text: `node 2`, or `nodes 1, 3`."""
-    return f"node{'s' if len(ids) > 1 else ''} {', '.join(map(str, sorted(ids)))}"
+    """Format node ids, such as `node 2` or `nodes 1, 3`."""
+    noun = "nodes" if len(ids) > 1 else "node"
+    id_list = ", ".join(map(str, sorted(ids)))
+    return f"{noun} {id_list}"
 
 
 def clock_ms() -> int:
@@ -121,15 +121,15 @@ def clock_ms() -> int:
 
 
 def format_time(unix_ms: int, zone: tzinfo | None = None) -> str:
-    """Return date, time and offset as psql prints them, such as `2026-12-18 19:30:00+01`; `-` for 0.
+    """Format a timestamp as psql does, such as `2026-12-18 19:30:00+01`. Return `-` for 0.
 
-    Without a zone it is the local time of this process. A daemon must give one, because its users are elsewhere.
+    The default is this process's local time zone. Daemons must pass a zone, because their users may be elsewhere.
     """
     return _format_datetime(unix_ms, zone, "seconds") if unix_ms else "-"
 
 
 def format_exact_time(unix_ms: int, zone: tzinfo | None = None) -> str:
-    """Return a time as `format_time` does, but with milliseconds. `--at` reads the same time from this text."""
+    """Format a timestamp like `format_time`, but with milliseconds. `--at` parses the result back exactly."""
     return _format_datetime(unix_ms, zone, "milliseconds")
 
 
@@ -139,7 +139,7 @@ def format_time_of_day(unix_ms: int) -> str:
 
 
 def format_rfc3339(unix_ms: int) -> str | None:
-    """Return a time for programs, such as `2026-12-18T18:30:00.125Z`; None for 0."""
+    """Format a machine-readable timestamp, such as `2026-12-18T18:30:00.125Z`. Return None for 0."""
     if not unix_ms or (timestamp := _to_datetime(unix_ms)) is None:
         return None
     return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -151,38 +151,39 @@ def _format_datetime(unix_ms: int, zone: tzinfo | None, precision: str) -> str:
 
 
 def _to_datetime(unix_ms: int, zone: tzinfo | None = UTC) -> datetime | None:
-    """Return a time in a zone; None if it is out of range, because another machine may have sent it."""
+    """Convert to a datetime in `zone`. Return None for an out-of-range value, which another machine may have sent."""
     try:
-        # `fromtimestamp` refuses more values than this addition.
+        # Adding to the epoch supports a wider range than `fromtimestamp`.
         return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=unix_ms)).astimezone(zone)
     except OverflowError:
         return None
 
 
 # C0 and C1 controls, line and paragraph separators, characters that change the direction of text, and surrogates, which
-# cannot be encoded. The caller decides about line feeds and tabs.
+# cannot be encoded. Newlines and tabs are left to the caller.
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def escape_control_characters(text: str) -> str:
-    r"""Replace control characters by escapes such as `\u001b`. Line feeds and tabs stay.
+    r"""Replace control characters, except newlines and tabs, with escapes such as `\u001b`.
 
-    The escapes are those of JSON, so a JSON document keeps its meaning.
+    These are JSON escapes, so a JSON document keeps its meaning.
     """
     return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def escape_to_single_line(text: str) -> str:
-    """Escape text for one cell of a table or one line of a log. Line feeds and tabs are escaped as well."""
+    """Escape text for a table cell or a log line. Newlines and tabs are escaped as well."""
     return escape_control_characters(text).replace("\n", "\\n").replace("\t", "\\t")
 
 
 def format_protection(encrypted: bool, lock_days: int) -> str:
-    """Return the protection of a repository, such as `encrypted, locked for 30 days`."""
+    """Describe a repository's protection, such as `encrypted, locked for 30 days`."""
+    encryption = "encrypted" if encrypted else "not encrypted"
     locks = f"locked for {format_amount(lock_days, 'days')}" if lock_days else "not locked"
-    return f"{'encrypted' if encrypted else 'not encrypted'}, {locks}"
+    return f"{encryption}, {locks}"
 
 
 def format_progress_details(details: Mapping[str, object]) -> list[str]:
-    """Return further values of a progress as text, such as `records 79,505`."""
+    """Format each detail of a progress update, such as `records 79,505`."""
     return [f"{name} {value:,}" if isinstance(value, int) else f"{name} {value}" for name, value in details.items()]

@@ -1,9 +1,9 @@
-"""Case, digits, spaces and printable characters as in Unicode 14.0, with every version of Python.
+"""String functions that follow Unicode 14.0, regardless of the Python version.
 
 The methods of `str` follow the Unicode version of the interpreter. Replicas, restores and clients must agree on names
 and index keys, so they use these functions instead. See docs/decisions/0088.
 
-ASCII is the same in all versions. Only other texts need the tables, which are decoded at their first use.
+ASCII behaves the same in all versions, so only non-ASCII strings need the tables, which are decoded on first use.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ _LONGEST_ESCAPE = 10
 
 
 def fold_case(text: str) -> str:
-    """Return the full case folding of a text, like `str.casefold`."""
+    """Return the full case folding of a string, like `str.casefold`."""
     return text.lower() if text.isascii() else text.translate(_decode_mapping(tables.CASE_FOLDING))
 
 
 def to_lower_case(text: str) -> str:
-    """Return a text in lower case, like `str.lower`.
+    """Convert a string to lowercase, like `str.lower`.
 
-    In a text with a character that is not printable, the capital sigma stays. Its lower case depends on its neighbours,
-    and these may be letters of a later Unicode version. So names that differ in that version differ here, too.
+    A capital sigma is left unchanged if the string contains an unprintable character. Its lowercase form depends on its
+    neighbours, which may be letters in a later Unicode version. This way, names that are distinct in that version
+    remain distinct here.
     """
     if text.isascii():
         return text.lower()
@@ -40,27 +41,27 @@ def to_lower_case(text: str) -> str:
 
 
 def to_upper_case(text: str) -> str:
-    """Return a text in upper case, like `str.upper`."""
+    """Convert a string to uppercase, like `str.upper`."""
     return text.upper() if text.isascii() else text.translate(_decode_mapping(tables.UPPER_CASE))
 
 
 def is_printable(text: str) -> bool:
-    """Return whether all characters are printable, like `str.isprintable`. Those of later Unicode versions are not."""
+    """Like `str.isprintable`, except that characters added after Unicode 14.0 are never printable."""
     return text.isprintable() if text.isascii() else _compile_printable_regex().fullmatch(text) is not None
 
 
 def strip_spaces(text: str) -> str:
-    """Return a text without the white space at its ends, like `str.strip`."""
+    """Remove leading and trailing whitespace, like `str.strip`."""
     return text.strip(_decode_space_characters())
 
 
 def split_at_spaces(text: str) -> list[str]:
-    """Return the words of a text, like `str.split`."""
+    """Split a string on whitespace, like `str.split`."""
     return re.findall(f"[^{_decode_space_characters()}]+", text)
 
 
 def to_ascii_digits(text: str) -> str:
-    """Return a text with 0 to 9 instead of the decimal digits of other scripts."""
+    """Replace the decimal digits of other scripts with the ASCII digits 0 to 9."""
     return text if text.isascii() else text.translate(_decode_mapping(tables.DIGITS))
 
 
@@ -70,19 +71,22 @@ def build_digit_regex() -> str:
 
 
 def build_space_regex() -> str:
-    """Return a regular expression for a character of white space."""
+    """Return a regular expression for a whitespace character."""
     return f"[{_decode_space_characters()}]"
 
 
 def format_short_repr(value: object, max_length: int) -> str:
-    """Return the `repr` of a text, list or map. More than `max_length` characters are cut, and end with `…`."""
+    """Return the `repr` of a string, list or dict, truncated with `…` if it exceeds `max_length` characters."""
     beginning = _keep_first_items(value, iter(range(max_length + 1)))
     text = _ESCAPE.sub(_unescape_printable, ascii(beginning)[: (max_length + 1) * _LONGEST_ESCAPE])
     return text if len(text) <= max_length else text[: max_length - 1] + "…"
 
 
 def _keep_first_items(value: object, allowance: Iterator[int]) -> object:
-    """Return a value with one item for each number in `allowance`, at any depth. To show millions takes seconds."""
+    """Truncate nested lists and dicts, because formatting millions of items takes seconds.
+
+    Each item that is kept, at any depth, consumes one element of `allowance`.
+    """
     if type(value) is list:
         return [_keep_first_items(item, allowance) for item, _ in zip(value, allowance, strict=False)]
     if type(value) is dict:
@@ -127,7 +131,7 @@ def _compile_printable_regex() -> re.Pattern[str]:
 
 @cache
 def _compile_final_sigma_regex() -> re.Pattern[str]:
-    """Return the condition Final_Sigma of the Unicode Standard, table 3-17."""
+    """Compile the Final_Sigma condition from table 3-17 of the Unicode Standard."""
     cased = _build_character_class(tables.CASED)
     ignorable = _build_character_class(tables.CASE_IGNORABLE)
     return re.compile(f"({cased}{ignorable}*+)Σ(?!{ignorable}*+{cased})")

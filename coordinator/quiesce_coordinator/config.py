@@ -1,4 +1,4 @@
-"""The configuration of a coordinator: one list of keys for the file, the flags and the environment."""
+"""Coordinator settings. `KEYS` defines each one once, for the configuration file, the flags and the environment."""
 
 from __future__ import annotations
 
@@ -45,41 +45,41 @@ _MAX_URL_CHARACTERS = 4_096
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorConfig:
-    """The configuration after parsing. `KEYS` describes the keys of the same names."""
+    """The parsed coordinator settings. `KEYS` contains the defaults and the help texts."""
 
     listen: str
-    # Empty: the value of `listen`.
+    # If empty, `listen` is advertised.
     advertise: str
     cluster: Sequence[str]
-    # Empty: no metrics endpoint.
+    # Empty disables the metrics endpoint.
     metrics: str
-    # The address for reports of conditions. It may contain a secret. Empty: no reports.
+    # The URL that receives alerts, or empty. It may contain a secret.
     webhook: str
-    # The address that is called after each snapshot, by the name of the policy. It may contain a secret.
+    # The URL to call after each snapshot, by policy name. The URLs may contain secrets.
     heartbeats: Mapping[str, str]
-    # The address that a healthy standby calls regularly. It may contain a secret. Empty: none.
+    # The URL that a healthy standby calls periodically, or empty. It may contain a secret.
     standby_heartbeat: str
     external_alarms: bool
     databases_without_backup: Sequence[str]
-    # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
+    # All repositories that this coordinator and its nodes use. Maps each name to the address without its profile.
     repositories: Mapping[str, str]
-    # For each of these addresses, the address with its profile.
+    # Maps each address in `repositories` to the configured address, which includes the profile.
     profiled_addresses: Mapping[str, str]
-    # The directory for all temporary files, including the nodes of restore drills.
+    # The directory for all temporary files, including the data of restore drill nodes.
     spool_directory: Path
-    # The maximum total bytes of the files of imports and exports.
+    # The maximum total size of import and export files, in bytes.
     spool_limit: int
     max_imports_exports: int
     timeouts: JobTimeouts
     garbage_grace_ms: int
-    # The maximum bytes per second of all copies to other repositories together; 0: no limit.
+    # The combined bandwidth limit for copies to other repositories, in bytes per second. 0 means unlimited.
     copy_rate_limit: int
-    # Each byte in the repositories of policies is read once in this time; 0: never.
+    # The scrub reads all data in the policies' repositories once per period. 0 disables it.
     scrub_period_ms: int
-    # None: no TLS.
+    # None disables TLS.
     certificates: Path | None
     insecure: bool
-    # None: the variable QUIESCE_KEY_FILE decides.
+    # If None, the QUIESCE_KEY_FILE environment variable is used.
     key_file: Path | None
     log_format: str
     log_level: str
@@ -91,16 +91,19 @@ class CoordinatorConfig:
 
     @property
     def own_name(self) -> str:
-        """It stays the same after a restart, so that the coordinator need not wait until its own lease ends."""
+        """The coordinator's name. It is stable, so a restarted coordinator need not wait out its own lease."""
         return f"{socket.gethostname()} {self.own_address}"
 
 
 def _parse_scrub_period(key: str, value: object) -> int:
-    return 0 if str(value) in ("0", "0s", "off") else make_duration_parser(1_000, 365 * DAY_MS)(key, value)
+    if str(value) in ("0", "0s", "off"):
+        return 0
+    parse_duration = make_duration_parser(1_000, 365 * DAY_MS)
+    return parse_duration(key, value)
 
 
 def _parse_address(key: str, value: object) -> str:
-    # Unlike the address of a node, this one may have port 0: any free port.
+    # Unlike a node, a coordinator may use port 0, which selects any free port.
     try:
         return join_address(*split_address(str(value).strip()))
     except ValueError as error:
@@ -117,44 +120,53 @@ def _parse_list(_key: str, value: object) -> tuple[str, ...]:
 
 
 def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
-    if not (addresses := tuple(dict.fromkeys(_parse_address(key, entry) for entry in _parse_list(key, value)))):
-        raise InvalidConfiguration(detail=f"{key}: the address is missing")
-    return addresses
+    addresses = [_parse_address(key, entry) for entry in _parse_list(key, value)]
+    if not addresses:
+        raise InvalidConfiguration(detail=f"{key}: at least one address is required")
+    return tuple(dict.fromkeys(addresses))
 
 
 def _index_profiled_addresses(addresses: Mapping[str, str]) -> dict[str, str]:
-    """Return the configured addresses by their form without a profile. A repository can have only one profile."""
+    """Map each address without its profile to the configured address. A repository can have only one profile."""
     profiled_addresses: dict[str, str] = {}
     for name, address in addresses.items():
-        if (earlier_address := profiled_addresses.setdefault(strip_profile(address), address)) != address:
-            detail = f"repositories: {name}: {address} is the same repository as {earlier_address}. Use one profile"
+        earlier_address = profiled_addresses.setdefault(strip_profile(address), address)
+        if earlier_address != address:
+            detail = (
+                f"repositories: {name}: {address} is the same repository as {earlier_address}. "
+                "Use the same profile for both"
+            )
             raise InvalidConfiguration(detail=detail)
     return profiled_addresses
 
 
 def parse_secret_url(key: str, value: object) -> str:
-    """Return the address in a value, or in the file that it names. No error may show the address, or parts of it."""
+    """Parse a setting that is either a URL or the path of a file that contains one.
+
+    The URL may contain a secret, so error messages must not include any part of it.
+    """
     text = str(value).strip()
     if not text:
         return ""
     try:
         if not text.startswith(_HTTP_SCHEMES):
             with resolve_local_path(text).open() as file:
-                # The path may name a device, which could be endless.
+                # Limit the read, because the path could be a device such as /dev/zero.
                 text = file.read(_MAX_URL_CHARACTERS).strip()
         url = urlsplit(text)
         valid = text.startswith(_HTTP_SCHEMES) and url.hostname and url.port != 0 and "@" not in url.netloc
     except OSError as error:
-        raise InvalidConfiguration(detail=f"{key}: the file cannot be read: {error.strerror}") from None
+        raise InvalidConfiguration(detail=f"{key}: could not read the file: {error.strerror}") from None
     except (ValueError, UnsupportedAddress):
         valid = False
+    # A URL must consist of printable ASCII characters, without spaces.
     if not valid or re.search(r"[^!-~]", text):
-        raise InvalidConfiguration(detail=f"{key}: it must be an address with http or https, or a file with one")
+        raise InvalidConfiguration(detail=f"{key}: expected an http or https URL, or a file that contains one")
     return text
 
 
 def parse_heartbeats(key: str, value: object) -> dict[str, str]:
-    """Return the addresses in a table, or in a text such as `nightly=URL,hourly=FILE`, by the name of the policy."""
+    """Return the heartbeat URLs by policy name, from a table or a string such as `nightly=URL,hourly=FILE`."""
     if isinstance(value, Mapping):
         pairs = [(str(name), url) for name, url in value.items()]
     else:
@@ -162,9 +174,9 @@ def parse_heartbeats(key: str, value: object) -> dict[str, str]:
         pairs = [(name.strip(), url) for name, _, url in parts]
     urls: dict[str, str] = {}
     for name, url in pairs:
-        # The error does not show the name. If the name was forgotten, this is the secret address.
+        # Keep the name out of the error: if the user forgot `POLICY=`, then `name` holds the secret URL.
         if not is_policy_name(name) or name in urls or not str(url).strip():
-            raise InvalidConfiguration(detail=f"{key}: it must name each policy once, with its URL: POLICY=URL,…")
+            raise InvalidConfiguration(detail=f"{key}: expected POLICY=URL,… with each policy listed only once")
         urls[name] = parse_secret_url(f"{key}: {name}", url)
     return urls
 
@@ -173,47 +185,54 @@ KEYS = (
     ConfigKey("listen", _parse_address, "127.0.0.1:7100", "Address to listen on.", "HOST:PORT"),
     ConfigKey(
         "advertise", _parse_optional_address, "",
-        "Address for clients and other coordinators (default: --listen).", "HOST:PORT",
+        "Address to advertise to clients and other coordinators (default: --listen).", "HOST:PORT",
     ),
-    ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
+    ConfigKey("metrics", _parse_optional_address, "",
+        "Address to serve Prometheus metrics on (default: none).", "HOST:PORT"),
     ConfigKey("webhook", parse_secret_url, "",
-        "URL for alerts, such as missed backups, or a file with it.", "URL"),
-    ConfigKey("heartbeats", parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
+        "URL to send alerts to, or a file that contains the URL.", "URL"),
+    ConfigKey("heartbeats", parse_heartbeats, "",
+        "Heartbeat URLs to call after each successful backup, as POLICY=URL,…", "LIST"),
     ConfigKey("standby_heartbeat", parse_secret_url, "",
-        "URL that a healthy standby calls every 30 s, or a file with it.", "URL", rare=True),
+        "URL that a healthy standby calls every 30 s, or a file that contains the URL.", "URL", rare=True),
     ConfigKey("external_alarms", parse_boolean, False,
-        "No webhook or heartbeat is needed, for example with Prometheus.", FLAG, rare=True),
-    ConfigKey("databases_without_backup", _parse_list, "", "Databases that need no policy.", "NAME,…", rare=True),
+        "Do not warn about a missing webhook or heartbeat. Use this if another system, such as Prometheus, sends "
+        "your alerts.", FLAG, rare=True),
+    ConfigKey("databases_without_backup", _parse_list, "",
+        "Do not warn if these databases have no backup policy.", "NAME,…", rare=True),
     ConfigKey(
         "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
-        "Nodes of the cluster. The coordinator finds the others.", "HOST:PORT,…",
+        "Addresses of one or more cluster nodes. The remaining nodes are discovered automatically.", "HOST:PORT,…",
     ),
     ConfigKey("repository", parse_optional_repository, "",
         "Default repository for snapshots. All nodes need access to it.", "ADDRESS"),
-    ConfigKey("repositories", parse_named_repositories, "", "Other repositories: NAME=ADDRESS,…", "LIST"),
+    ConfigKey("repositories", parse_named_repositories, "", "Additional repositories, as NAME=ADDRESS,…", "LIST"),
     ConfigKey(
         "spool_directory", parse_optional_directory, "",
-        "Directory for restore drills, recoveries, imports and exports (default: a temporary one).", "DIR",
+        "Working directory for restore drills, recoveries, imports and exports (default: a temporary directory).",
+        "DIR",
     ),
     ConfigKey("spool_limit", parse_size_setting, "16GiB",
-        "Maximum total size of the files of imports and exports.", SIZE, rare=True),
-    ConfigKey("max_imports_exports", make_integer_parser(0, 64), 4, "Maximum number of imports and exports at a time.",
+        "Maximum total size of temporary import and export files.", SIZE, rare=True),
+    ConfigKey("max_imports_exports", make_integer_parser(0, 64), 4, "Maximum number of concurrent imports and exports.",
         rare=True),
     ConfigKey(
         "lease", make_duration_parser(MIN_LEASE_MS, MAX_LEASE_MS), "30s",
-        "A drained replica returns to service after this time, even if the coordinator dies.", DURATION,
+        "How long a replica stays out of service if the coordinator crashes while backing it up.", DURATION,
     ),
     ConfigKey("stall_timeout", make_duration_parser(1_000, DAY_MS), "2m",
-        "Maximum time without progress of a backup or repository.", DURATION, rare=True),
+        "Timeout for a backup or repository operation that makes no progress.", DURATION, rare=True),
     ConfigKey(
         "garbage_grace", make_duration_parser(3_600_000, 365 * DAY_MS), "24h",
-        "Time that unused objects stay in the repository.", DURATION, rare=True,
+        "How long to keep unused objects in a repository before deleting them.", DURATION, rare=True,
     ),
     ConfigKey("copy_rate_limit", parse_size_setting, "0",
-        "Maximum bytes per second of all copies (default: no limit).", SIZE, rare=True),
+        "Total bandwidth limit for copying to other repositories, in bytes per second (default: no limit).",
+        SIZE, rare=True),
     ConfigKey(
         "scrub_period", _parse_scrub_period, "7d",
-        "Time in which all bytes in the repositories of policies are read once. 0 or off: none are read.", rare=True,
+        "How often to read all data in the policies' repositories to detect corruption. Use 0 or off to disable.",
+        rare=True,
     ),
     *SECURITY_KEYS,
     *LOG_KEYS,
@@ -221,10 +240,10 @@ KEYS = (
 
 
 def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
-    """Return the configuration for these values. Keys that are missing or None get their defaults.
+    """Parse and validate the raw settings. Settings that are missing or None get their default values.
 
     Raises:
-        InvalidConfiguration: a value is malformed. The error names its key.
+        InvalidConfiguration: a value is malformed. The message includes the setting's name.
     """
     parsed = parse_values(KEYS, values)
     default_repository = {DEFAULT_REPOSITORY: parsed["repository"]} if parsed["repository"] else {}
@@ -257,6 +276,6 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
 
 
 def _get_default_spool_directory(listen: str) -> Path:
-    # No other coordinator on this machine uses it.
+    # The listen address makes the directory unique among the coordinators on this machine.
     name = listen.replace(":", "-").replace("[", "").replace("]", "")
     return Path(tempfile.gettempdir()) / f"quiesce-spool-{os.geteuid()}-{name}"

@@ -1,4 +1,8 @@
-"""The coordinator daemon: how its parts are connected, and its life from start to SIGTERM."""
+"""The coordinator daemon: creates and connects its components, runs them, and shuts them down on SIGTERM.
+
+Several coordinators can serve one cluster. All of them answer requests and monitor health, but only the leader runs
+jobs, schedules and upkeep (archiving, copies, retention and checks).
+"""
 
 from __future__ import annotations
 
@@ -86,7 +90,7 @@ from quiesce_core.server.server import RpcServer
 
 log = structlog.get_logger()
 
-# Some of their calls need the leader. Other coordinators forward those.
+# Services with methods that only the leader can handle. Other coordinators forward those calls to the leader.
 SERVICES = [
     JOBS_SERVICE,
     BACKUPS_SERVICE,
@@ -96,11 +100,12 @@ SERVICES = [
     RETENTION_SERVICE,
     RECOVERIES_SERVICE,
 ]
-# These work on every coordinator, not only on the leader.
+# Services that every coordinator provides, whether or not it is the leader.
 LEADERLESS_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE, STANDBY_SERVICE]
-# The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
-# coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
+# The daemon exits within about five seconds of SIGTERM, even if the cluster is unreachable. The next leader takes
+# over its jobs.
 STOP_JOBS_S = 2.0
+# The total time for stopping the jobs and releasing the leadership.
 HAND_OVER_S = 3.0
 _MIN_RELEASE_S = 0.3
 STOP_CALLS_S = 0.5
@@ -128,6 +133,7 @@ async def serve(config: CoordinatorConfig) -> None:
     heartbeats_task = asyncio.create_task(heartbeats.run())
     webhook = Webhook(config.webhook, coordinator=config.own_name, clock=read_clocks) if config.webhook else None
     try:
+        # `run` also returns when a restored or salvaged cluster takes over the addresses. Start again in that case.
         while not stop.is_set():
             async with DaemonClient(config.cluster, name="coordinator") as client:
                 await RunningCoordinator(config, client, heartbeats).run(stop, webhook)
@@ -138,18 +144,21 @@ async def serve(config: CoordinatorConfig) -> None:
 
 
 class RunningCoordinator:
-    """The parts of a coordinator for one life of the cluster. They are built layer by layer, from the bottom."""
+    """The components of a coordinator, bound to one cluster id. They are built from the bottom layer up."""
 
     def __init__(self, config: CoordinatorConfig, client: DaemonClient, heartbeats: Heartbeats) -> None:
+        """Create the RPC server and the shared state, then the jobs, upkeep, health monitor and gRPC services."""
         self._config = config
         self._client = client
         self._stall_s = config.timeouts.stall_ms / 1000
+
         translate_error = partial(translate_wrong_cluster, client, config.cluster, config.own_address)
         self._server = RpcServer(config.listen, translate_error=translate_error)
         if (authorizer := self._server.authorizer) is not None:
             callers = CallerCache(client.users)
             authorizer.authenticate_user = callers.find_caller
             authorizer.find_cached_user = callers.find_cached_caller
+
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
         )
@@ -164,10 +173,12 @@ class RunningCoordinator:
             authorizer.list_authority_fingerprints if authorizer is not None else list,
         )
         context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms)
+
         self._build_jobs(context, backups)
         self._build_upkeep(context, heartbeats)
         list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
         self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
+
         self._forwarder = LeaderForwarder(self._leadership, self._jobs, get_daemon_credentials())
         self._server.intake.wrap_handler = self._forwarder.wrap_handler
         self._server.intake.hook_builders += [
@@ -177,11 +188,13 @@ class RunningCoordinator:
         self._add_services(context)
 
     def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:
+        """Create the handlers for backups, recoveries and restore drills, and the job manager that runs them."""
         config = self._config
         client = self._client
         repositories = context.repositories
         admission = self._server.admission
         self._backups = BackupHandler(client, backups, repositories, context.lineage_checker, config.timeouts)
+
         self._statements = StatementSearch(client, context.lineage_checker, context.policies.is_archive_paused)
         processes = RecoveryProcesses(
             cluster=config.cluster,
@@ -194,9 +207,11 @@ class RunningCoordinator:
             stall_s=self._stall_s,
         )
         self._recoveries = RecoveryHandler(client, processes, admission)
+
         self._drill_scratch = ScratchDirectory(config.spool_directory, "drill")
         make_cluster = partial(TemporaryCluster, self._drill_scratch, idle_s=self._stall_s)
         drills = DrillHandler(client, repositories, make_cluster, DrillTimeouts(stall_ms=config.timeouts.stall_ms))
+
         handlers = [self._backups, self._recoveries, drills]
         self._jobs = JobManager(
             handlers, self._leadership, admission, repositories.known.load, ", ".join(config.cluster)
@@ -204,6 +219,7 @@ class RunningCoordinator:
         self._jobs.add_end_listener(self._handle_ended_job)
 
     def _build_upkeep(self, context: UpkeepContext, heartbeats: Heartbeats) -> None:
+        """Create the scheduler, the work queue, and the components that plan work for the queue."""
         config = self._config
         throttle = Throttle(self._config.copy_rate_limit)
         self._scheduler = Scheduler(context, self._jobs, heartbeats.report_snapshot)
@@ -214,6 +230,7 @@ class RunningCoordinator:
         self._copier = Copier(context, throttle, self._checks.add_file)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
         self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)
+
         self._standby = StandbySupervisor(context, self._queue, config.cluster)
         self._fencing = Fencing(context)
         send_heartbeat = heartbeats.report_standby if config.standby_heartbeat else None
@@ -221,6 +238,7 @@ class RunningCoordinator:
         self._watcher = StandbyWatcher(context)
 
     def _add_services(self, context: UpkeepContext) -> None:
+        """Create the gRPC services and register them with the server."""
         config = self._config
         server = self._server.grpc
         admission = self._server.admission
@@ -238,6 +256,7 @@ class RunningCoordinator:
         self._orientdb_files = OrientDbFilesService(
             spool=spool, cluster=config.cluster, stall_s=self._stall_s, idle_s=IMPORT_EXPORT_IDLE_S
         )
+
         jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(jobs), server)
         backups_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs, self._backups), server)
         drills_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
@@ -260,7 +279,11 @@ class RunningCoordinator:
             self._server.authorizer.audit.add(build_audit_entry(job))
 
     async def run(self, stop: asyncio.Event, webhook: Webhook | None) -> None:
-        """Serve until `stop` is set, or until a descendant of the cluster has taken its addresses."""
+        """Start the server and the background tasks, wait for a reason to stop, and shut them down.
+
+        Returns when `stop` is set, or when a cluster that was restored or salvaged from this one takes over the node
+        addresses. In the second case the process keeps running, and the caller creates a new RunningCoordinator.
+        """
         config = self._config
         server = self._server
         leadership = self._leadership
@@ -271,19 +294,26 @@ class RunningCoordinator:
         endpoint = serve_metrics(
             config.metrics, self._collect_metrics, self._jobs.ready.is_set, lambda: server.admission
         )
+
         leader_loops = [
             self._jobs.run_as_leader,
             self._recoveries.sweep_hidden_databases,
             self._scheduler.run,
             self._run_upkeep,
         ]
-        loops = [leadership.run(), run_while_leading(leadership, leader_loops), self._report_service_health()]
-        tasks = [asyncio.create_task(loop) for loop in (*loops, remove_drill_leftovers(self._drill_scratch))]
+        coroutines = [
+            leadership.run(),
+            run_while_leading(leadership, leader_loops),
+            self._report_service_health(),
+            remove_drill_leftovers(self._drill_scratch),
+        ]
+        tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         members_task = asyncio.create_task(
             watch_cluster_members(self._client, config.cluster, lambda: self._snapshots.running_restores > 0)
         )
         monitor_task = asyncio.create_task(self._monitor_and_report(webhook))
         audit_task = asyncio.create_task(self._write_audit_log())
+
         is_replaced = False
         try:
             with endpoint, report_ready_to_systemd():
@@ -308,7 +338,7 @@ class RunningCoordinator:
                 schedule_forced_exit()
 
     async def _run_upkeep(self) -> None:
-        # No retention or copy runs before this coordinator knows which repositories to expect.
+        # Retention and copies must wait until the expected id and protection of each repository are loaded.
         await self._jobs.ready.wait()
         parts = (
             self._archive,
@@ -327,13 +357,13 @@ class RunningCoordinator:
             await self._server.authorizer.audit.run(self._client.admin.append_audit_entries)
 
     async def _hand_over_work(self) -> None:
-        """Leave the jobs to the next coordinator, and release the leadership."""
+        """Stop the jobs and release the leadership, so that another coordinator can take over."""
         deadline_s = time.monotonic() + HAND_OVER_S
         await self._jobs.stop(STOP_JOBS_S)
         await self._leadership.release(max(deadline_s - time.monotonic(), _MIN_RELEASE_S))
 
     async def _monitor_and_report(self, webhook: Webhook | None) -> None:
-        """Keep the conditions up to date, and send them to the webhook, whether or not this coordinator leads."""
+        """Keep the conditions up to date and send them to the webhook. Every coordinator does this."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._monitor.run())
             if webhook is not None:
@@ -349,7 +379,7 @@ class RunningCoordinator:
         return [*metrics, *build_request_metrics(self._server.requests)]
 
     def _compute_service_health(self) -> dict[str, bool]:
-        """Return for each name of gRPC's health service whether it is serving."""
+        """Return whether each service is serving, for gRPC health checks. The empty name is the server as a whole."""
         can_forward = self._leadership.is_follower and self._leadership.error is None
         health = dict.fromkeys(("", *LEADERLESS_SERVICES), True)
         health |= dict.fromkeys(SERVICES, self._jobs.ready.is_set() or can_forward)
@@ -367,9 +397,9 @@ class RunningCoordinator:
 
 
 async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[None], *tasks: asyncio.Task[None]) -> None:
-    """Wait for `stop`, or for the end of `members_task`.
+    """Wait until `stop` is set or `members_task` finishes.
 
-    If a task fails, raise its error: the daemon must end instead of running without that task.
+    If any task fails, raise its error, because the daemon must exit rather than run without that task.
     """
     stopping = asyncio.create_task(stop.wait())
     pending = {stopping, members_task, *tasks}

@@ -2,12 +2,12 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, final
 
-# Roles are the numbers of quiesce.v1.NodeRole: 1 follower, 2 candidate, 3 leader.
+# Roles use the numeric values of quiesce.v1.NodeRole: 1 is follower, 2 is candidate, and 3 is leader.
 
 @final
 class MessageShape:
     def __new__(cls, types: Sequence[Mapping[int, int | None]]) -> MessageShape: ...
-    def exceeds(self, data: bytes, most: int) -> bool: ...
+    def exceeds(self, data: bytes, limit: int) -> bool: ...
 
 @final
 class MemoryLimit:
@@ -107,10 +107,12 @@ class KnownRecords:
     def __new__(
         cls,
         runs: Mapping[int, tuple[array[int], array[int]]],
-        apart: Set[tuple[int, int]],
+        excluded: Set[tuple[int, int]],
         skipped: set[tuple[int, int]],
     ) -> KnownRecords: ...
-    def look(self, records: Sequence[tuple[Any, ...]], kind: int, closely: bool) -> tuple[int, list[int]]: ...
+    def find_suspects(
+        self, records: Sequence[tuple[Any, ...]], kind: int, suspect_all_links: bool
+    ) -> tuple[int, list[int]]: ...
 
 @final
 class RecordTexts:
@@ -188,7 +190,7 @@ class LinkTable:
 
 def created_sizes(write: bytes) -> list[int] | None: ...
 def cut_records(
-    data: bytes, at: int, base: int, separated: bool, most: int, kind: object
+    data: bytes, at: int, base: int, separated: bool, max_records: int, kind: object
 ) -> tuple[list[tuple[Any, ...]], int, bool]: ...
 def maybe_dated(records: Sequence[tuple[Any, ...]]) -> list[int]: ...
 def maybe_untyped_links(records: Sequence[tuple[Any, ...]], kind: int) -> list[int]: ...
@@ -225,14 +227,14 @@ def index_keys(
 def pack_records_by_id(
     snapshot: object, ids: Iterable[Any], find_key_prefix: Callable[[int], bytes | None], max_bytes: int
 ) -> tuple[bytes, list[Any]] | None: ...
-def pack_records(rows: object, end: bytes, most: int, enough: int) -> tuple[bytes, int, bool]: ...
-def next_segment(rows: object, end: bytes, most: int) -> tuple[bytes, int] | None: ...
+def pack_records(rows: object, end: bytes, max_records: int, target_bytes: int) -> tuple[bytes, int, bool]: ...
+def next_segment(rows: object, end: bytes, max_bytes: int) -> tuple[bytes, int] | None: ...
 def merge_segments(
     page: int,
     segments: Iterable[bytes],
     changes: dict[int, Any],
     load_value: Callable[[Any, bytes], bytes],
-    most: int,
+    max_bytes: int,
     store_segment: Callable[[bytes], None],
 ) -> None: ...
 def encode_change(
@@ -256,9 +258,9 @@ def segment_rows(cluster: bytes, page: int, segment: bytes) -> list[tuple[bytes,
 
 @final
 class Pattern:
-    """A regular expression of Java, matched in time linear in the text."""
+    """A regular expression in Java syntax. Matching takes time linear in the length of the input."""
 
     def matches(self, text: str) -> bool:
-        """Return whether the whole text matches."""
+        """Return whether the entire string matches."""
 
 def build_pattern(text: str, max_bytes: int, max_steps: int | None) -> tuple[Pattern | str, int]: ...

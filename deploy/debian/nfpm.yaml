@@ -1,15 +1,16 @@
-# The Debian package, from the files in build/deb: see dev/scripts/build_deb.sh.
+# Builds the Debian package from the files in build/deb. See dev/scripts/build_deb.sh.
 name: quiesce
 arch: ${ARCH}
 version: ${VERSION}
-# Compiled dependencies work with one version of Python only.
+# The compiled dependencies work with only one Python version.
 release: python${PYTHON}
 maintainer: The authors of Quiesce <root@localhost>
 description: |
   Replicated record store that backs itself up while it serves
   Three or more nodes replicate records through a log. For a backup, one
-  replica is taken out of service, copied, and returned. This package has the
-  daemons, the command line, and units for systemd. It starts nothing.
+  replica is drained, copied, and returned to service. This package contains
+  the daemons, the command-line tool and systemd units. It does not start any
+  service.
 license: Apache-2.0
 section: database
 priority: optional

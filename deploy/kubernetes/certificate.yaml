@@ -1,4 +1,4 @@
-# Optional: cert-manager issues the certificate of the daemons, and renews it. It needs an issuer with a private authority.
+# Optional: lets cert-manager issue and renew the daemons' certificate. This requires an issuer with a private CA.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: quiesce}
@@ -8,7 +8,7 @@ spec:
   dnsNames:
   # Required: the daemons and the Python client check this name instead of the address.
   - quiesce
-  # Other tools check the host to which they connect. The second label is the namespace.
+  # Other tools verify the host name that they connect to. Adjust the label before `.svc` to match your namespace.
   - quiesce.quiesce.svc
   - quiesce-coordinator
   - quiesce-coordinator.quiesce.svc

@@ -1,4 +1,4 @@
-# Optional: the Prometheus operator collects the metrics. The alerts are in deploy/prometheus.
+# Optional: lets the Prometheus operator scrape the metrics. The alert rules are in deploy/prometheus.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata: {name: quiesce}

@@ -1,28 +1,28 @@
-# Alerts for Quiesce clusters. docs/guide/monitoring.md says how to load this file. `runbook_url` is the place in the
-# documentation that says what to do. It begins with the external label `quiesce_docs`: the URL at which you serve it.
-# The targets of different clusters, such as a primary and its standby, must differ in `job`, `namespace` or `cluster`.
+# Alert rules for Quiesce clusters. See docs/guide/monitoring.md for how to load this file.
+# Each `runbook_url` links to the remedy. Set the external label `quiesce_docs` to the URL where you serve the docs.
+# If you monitor several clusters, such as a primary and its standby, give each its own `job`, `namespace` or `cluster`.
 groups:
   - name: quiesce
     rules:
-      # The coordinators decide what is wrong. These two alerts show the conditions of `quiesce status`.
+      # The coordinators run the health checks. These two alerts forward the conditions that `quiesce status` shows.
       - alert: QuiesceError
         expr: max by (job, namespace, cluster, kind, subject) (quiesce_condition{severity="error"})
-        # An election or a restart takes less time.
+        # Long enough to ride out an election or a restart.
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.kind }}{{ with $labels.subject }} of {{ . }}{{ end }}: see quiesce status"
+          summary: "{{ $labels.kind }}{{ with $labels.subject }} ({{ . }}){{ end }}: run quiesce status for details"
           runbook_url: "{{ $externalLabels.quiesce_docs }}docs/reference/conditions.md#{{ $labels.kind }}"
       - alert: QuiesceWarning
         expr: max by (job, namespace, cluster, kind, subject) (quiesce_condition{severity="warning"})
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.kind }}{{ with $labels.subject }} of {{ . }}{{ end }}: see quiesce status"
+          summary: "{{ $labels.kind }}{{ with $labels.subject }} ({{ . }}){{ end }}: run quiesce status for details"
           runbook_url: "{{ $externalLabels.quiesce_docs }}docs/reference/conditions.md#{{ $labels.kind }}"
 
-      # A daemon that does not answer has no metrics at all. `absent` alone would stay quiet while another cluster
-      # answers, so these alerts also fire for each cluster that had metrics in the last day.
+      # A daemon that is down exports no metrics. `absent` alone would not fire while another cluster is still up, so
+      # these alerts also check each cluster that has reported metrics in the last day.
       - alert: QuiesceCoordinatorGone
         expr: >-
           group by (job, namespace, cluster) (last_over_time(quiesce_coordinator_leads[1d]))
@@ -31,7 +31,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "No coordinator is at work: backups stop, and a standby does not follow"
+          summary: "No active coordinator: backups and standby replication have stopped"
           runbook_url: "{{ $externalLabels.quiesce_docs }}docs/reference/conditions.md#no-coordinator"
       - alert: QuiesceNoLeader
         expr: >-
@@ -41,5 +41,5 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "No node leads: the cluster accepts no writes"
+          summary: "The cluster has no leader and cannot accept writes"
           runbook_url: "{{ $externalLabels.quiesce_docs }}docs/runbooks/majority-lost.md"

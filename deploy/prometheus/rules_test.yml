@@ -26,14 +26,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "No coordinator is at work: backups stop, and a standby does not follow"
+              summary: "No active coordinator: backups and standby replication have stopped"
               runbook_url: docs/reference/conditions.md#no-coordinator
       - alertname: QuiesceNoLeader
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "No node leads: the cluster accepts no writes"
+              summary: "The cluster has no leader and cannot accept writes"
               runbook_url: docs/runbooks/majority-lost.md
 
   - name: two coordinators report an error, and one reports a warning
@@ -48,7 +48,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, kind: no-policy}
             exp_annotations:
-              summary: "no-policy: see quiesce status"
+              summary: "no-policy: run quiesce status for details"
               runbook_url: docs/reference/conditions.md#no-policy
       - {alertname: QuiesceError, eval_time: 32m, exp_alerts: []}
       - alertname: QuiesceWarning
@@ -56,10 +56,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, kind: disk-low, subject: "2"}
             exp_annotations:
-              summary: "disk-low of 2: see quiesce status"
+              summary: "disk-low (2): run quiesce status for details"
               runbook_url: docs/reference/conditions.md#disk-low
 
-  - name: the standby stops after ten minutes, and its primary goes on
+  - name: the standby stops after ten minutes, while its primary keeps running
     interval: 1m
     input_series:
       - {series: 'quiesce_coordinator_leads{cluster="shop", instance="c1"}', values: '1x30'}

@@ -68,7 +68,11 @@ def open_sites(parent: Path, records: int, *, through_copy: bool) -> Iterator[tu
         repository = primary.directory / "copy" if through_copy else primary.repository
         if through_copy:
             run_command(primary, "policies", "update", CONTINUOUS_POLICY, "--copy-to", "copy")
-            wait_for_report(primary, lambda report: report.archive.copies[0].periods, "the copy has changes")
+            wait_for_report(
+                primary,
+                lambda report: report.archive.copies and report.archive.copies[0].periods,
+                "the copy has changes",
+            )
         with open_standby(directory / "standby", str(repository), node_options=STABLE_LEADER) as standby:
             until(lambda: read_newest_status(standby).replication.cursor.file_digest, 120, "the follower runs")
             yield primary, standby

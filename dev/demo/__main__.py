@@ -1,6 +1,6 @@
-"""`make demo`: a cluster backs itself up while it serves, undoes a mistake, is lost, and comes back.
+"""`make demo`: back up a cluster under load, undo a mistake, destroy the cluster, and restore it.
 
-The exit code is 0 only if every claim that the demo prints has held.
+The exit code is 0 only if all checks pass.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ NODES = 3
 ZONE = "America/Sao_Paulo"
 WRONG_ZONE = "America/Sao Paolo"
 WRONG_UPDATE = f"UPDATE City SET timezone = '{WRONG_ZONE}' WHERE timezone = '{ZONE}'"  # noqa: S608
-# For how long the load is measured before the backup, and again after it.
+# How long the load is measured before the backup, and again after it.
 BASELINE_S = 3.0
-# For how long the clients write after the mistake, and again after its undo.
+# How long the clients write after the mistake, and again after its undo.
 GOOD_WRITES_S = 1.0
 MAX_LOSS_S = 5.0
 
 
 def wait_for_first_snapshot(cluster: UpResult) -> None:
-    """Wait until the backup that continuous backup starts by itself has ended."""
+    """Wait for the initial snapshot, which continuous backup takes automatically."""
     with Coordinator(cluster.coordinator) as coordinator:
         until(
             lambda: any(job.snapshot_id and job.ended_ms for job in to_protos(coordinator.backups.list())),
@@ -99,7 +99,7 @@ async def compare_restored(cluster: UpResult, before: Content, writes: list[Ackn
     good = [write for write in writes if write.index <= end_index]
     same_cities = sum(bool(write.body and WRONG_ZONE.encode() in write.body) for write in good)
     claims.check(
-        "the UPDATE is gone, and later writes to the same cities are kept",
+        "the UPDATE was undone, and later writes to the same cities were kept",
         not wrong and same_cities > 0,
         f"{len(undone):,} cities, {same_cities:,} writes",
     )
@@ -115,10 +115,10 @@ def check_restored_cluster(cluster: UpResult, before: Content, claims: Claims) -
     journal = list(read_journal(JOURNAL))
     requests = [entry for entry in journal if isinstance(entry, Request)]
     failures = count_failures(requests)
-    claims.check("no client request failed at any step", failures == 0, f"{failures} of {len(requests):,}")
+    claims.check("no client request failed during the demo", failures == 0, f"{failures} of {len(requests):,}")
     print_errors(requests)
     if any(request.error and request.kind == "write" for request in requests):
-        print_line("The records are not compared, because a write that timed out may have been applied.")
+        print_line("Skipping the comparison, because a write that timed out may have been applied.")
         return
     writes = [entry for entry in journal if isinstance(entry, Acknowledged)]
     asyncio.run(compare_restored(cluster, before, writes, claims))
@@ -131,43 +131,45 @@ def demonstrate(claims: Claims) -> None:
     metrics_port = first_port + daemons
     layout = ("--nodes", str(NODES), "--first-port", str(first_port))
 
-    print_title("1. Start three nodes and a coordinator, import an OrientDB export, and turn on continuous backup")
+    print_title("1. Start three nodes and a coordinator, import an OrientDB export, and enable continuous backup")
     with run_up("cluster", *layout, "--metrics-port", str(metrics_port), "--repository", "./repository") as cluster:
-        run("import", os.path.relpath(WORLD), "--database", "world", shown=lambda line: "is imported" in line)
+        run("import", os.path.relpath(WORLD), "--database", "world", shown=lambda line: "was imported" in line)
         run("policies", "create", "nightly", "--every", "1d", "--continuous", "7d", shown=lambda _: False)
         before = asyncio.run(read_content(next(iter(cluster.members.values())), "world"))
         wait_for_first_snapshot(cluster)
 
-        print_title("2. Trigger a backup through gRPC, while clients read and write at a third of the full capacity")
+        print_title("2. Trigger a backup over gRPC while clients read and write at one third of cluster capacity")
         with run_load(cluster, JOURNAL, seed=time.time_ns()) as rate:
             back_up_under_load(cluster, metrics_port, rate, claims)
 
-            print_title("3. Schedule backups. The first one will run during the next steps")
+            print_title("3. Schedule backups (the first one runs during the next steps)")
             create_schedule()
 
-            print_title("4. Run a wrong UPDATE, while the clients keep changing the same cities")
+            print_title("4. Run a bad UPDATE while clients keep writing to the same cities")
             run("console", "--database", "world", "-c", WRONG_UPDATE)
             time.sleep(GOOD_WRITES_S)
 
-            print_title("5. Find the statement and undo it, while the clients still write")
+            print_title("5. Find the statement and undo it without stopping the clients")
             undo_mistake(cluster)
 
             print_title("6. Check the scheduled backup")
             report_scheduled_backup(cluster, claims)
             time.sleep(GOOD_WRITES_S)
 
-        print_title("7. Lose the whole cluster, and restore a new one to the last second")
+        print_title("7. Destroy the cluster and restore it to the latest recovery point")
         destroy_cluster(cluster, "cluster")
 
     run("restore", "--at", "end", "--repository", "./repository", "--data", "restored", *layout)
     with run_up("restored") as restored:
-        print_title("8. Compare the restored cluster with the writes that were acknowledged to the clients")
+        print_title("8. Verify the restored cluster against the acknowledged writes")
         check_restored_cluster(restored, before, claims)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make demo", description=__doc__)
-    parser.add_argument("--directory", type=Path, default=ROOT / "demo-output", help="emptied first")
+    parser.add_argument(
+        "--directory", type=Path, default=ROOT / "demo-output", help="working directory (its contents are deleted)"
+    )
     directory = parser.parse_args().directory.resolve()
     if directory.exists():
         shutil.rmtree(directory)
@@ -180,12 +182,12 @@ def main() -> int:
     try:
         demonstrate(claims)
     except (CommandFailed, AssertionError, OSError, QuiesceError, grpc.RpcError) as error:
-        claims.check("the demo ran to its end", False, f"{type(error).__name__}: {error}")
+        claims.check("the demo ran to completion", False, f"{type(error).__name__}: {error}")
     duration = format_duration(time.monotonic() - started)
-    console.print(f"\n[bold]{claims.held} of {claims.checked} claims held.[/] The demo took {duration}.")
+    console.print(f"\n[bold]{claims.held} of {claims.checked} checks passed.[/] The demo took {duration}.")
     if not claims.all_held:
         return 1
-    console.print("To start a cluster of your own: source .venv/bin/activate && quiesce up")
+    console.print("To start your own cluster: source .venv/bin/activate && quiesce up")
     return 0
 
 

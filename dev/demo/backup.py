@@ -68,8 +68,8 @@ def call_create(cluster: UpResult) -> jobs_pb2.Job:
 
 def print_grpcurl_command(cluster: UpResult) -> None:
     request = json.dumps(MessageToDict(REQUEST, preserving_proto_field_name=True))
-    print_line("This is a full backup, and its speed is limited, so that it lasts long enough to be watched.")
-    print_line("The demo calls Backups.Create through the generated Python stubs. With grpcurl, the same call is:")
+    print_line("This full backup is rate-limited so that you can watch it run.")
+    print_line("The demo calls Backups.Create through the generated Python stubs. The grpcurl equivalent is:")
     print_line(f'  grpcurl -cacert {cluster.ca} -H "authorization: Bearer $TOKEN" \\')
     print_line(f"    -d '{request}' {cluster.coordinator} quiesce.v1.Backups/Create")
 
@@ -90,5 +90,5 @@ def print_snapshot(cluster: UpResult, snapshot_id: str) -> None:
         summary = coordinator.snapshots.get(snapshot_id).proto.summary
     print_line(
         f"Snapshot {summary.id} contains {summary.records:,} records. "
-        f"{summary.pages_uploaded} of its {summary.pages} pages were uploaded ({format_size(summary.bytes_uploaded)})."
+        f"Uploaded {summary.pages_uploaded} of {summary.pages} pages ({format_size(summary.bytes_uploaded)})."
     )

@@ -98,31 +98,31 @@ def play(before: Content, writes: Iterable[Acknowledged], log_position: int) -> 
 def differences(
     expected: dict[Place, tuple[int, bytes]], found: dict[Place, tuple[int, bytes]], undone: Mapping[Place, Document]
 ) -> list[str]:
-    """Return what is wrong with `found`, a line each.
+    """Return one line for each difference between `found` and `expected`.
 
     `undone` has the old values of the fields that the undo has reverted. No client saw that write, nor its versions.
     """
     wrong = [f"#{place[0]}:{place[1]} is missing" for place in expected.keys() - found.keys()]
-    wrong += [f"#{place[0]}:{place[1]} must not be there" for place in found.keys() - expected.keys()]
+    wrong += [f"#{place[0]}:{place[1]} should not exist" for place in found.keys() - expected.keys()]
     for place in expected.keys() & found.keys():
         if place in undone:
             is_right = decode_document(expected[place][1]) | undone[place] == decode_document(found[place][1])
         else:
             is_right = expected[place] == found[place]
         if not is_right:
-            wrong.append(f"#{place[0]}:{place[1]} is {found[place]}, not {expected[place]}")
+            wrong.append(f"#{place[0]}:{place[1]} is {found[place]}, expected {expected[place]}")
     return sorted(wrong)
 
 
 async def index_differences(
     address: str, database: databases_pb2.Database, records: dict[Place, tuple[int, bytes]]
 ) -> tuple[int, list[str]]:
-    """Compare a node's index entries with what the records say; return how many there must be, and what is wrong."""
+    """Compare a node's index entries with `records`. Return the expected entry count and the differences."""
     wrong: list[str] = []
     count = 0
     for name, expected in expected_entries(database, records).items():
         found = await read_entries(address, database.name, name)
         count += len(expected)
-        wrong += [f"index {name} lacks {entry}" for entry in sorted(expected - found)]
-        wrong += [f"index {name} has {entry} too many" for entry in sorted(found - expected)]
+        wrong += [f"index {name} is missing entry {entry}" for entry in sorted(expected - found)]
+        wrong += [f"index {name} has unexpected entry {entry}" for entry in sorted(found - expected)]
     return count, wrong

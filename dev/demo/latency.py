@@ -55,7 +55,7 @@ def print_chart(requests: Sequence[Request], backup: Backup) -> None:
     bars = ASCII_BARS if console.options.ascii_only else BARS
     first_column = find_column(backup.started)
     last_column = find_column(backup.ended)
-    print_line(f"Each bar is the p99 of {format_duration(column_s)}. The highest is {format_duration(highest)}:")
+    print_line(f"p99 latency over time ({format_duration(column_s)} per bar, peak {format_duration(highest)}):")
     print_line("".join(bars[min(len(bars) - 1, int(height / highest * len(bars)))] for height in heights))
     print_line(" " * first_column + "backup".center(last_column - first_column + 1, "-"))
 
@@ -73,15 +73,15 @@ def report_latency(requests: Sequence[Request], backup: Backup, rate: float, cla
     total_s = max(request.due for request in requests) - min(request.due for request in requests)
     backup_s = backup.ended - backup.started
 
-    table = Table("what the clients saw", box=None)
-    for heading in ("requests", "failed", "per second", "p50", "p99", "slowest"):
+    table = Table("client latency", box=None)
+    for heading in ("requests", "failed", "per second", "p50", "p99", "max"):
         table.add_column(heading, justify="right")
     add_latency_row(table, "during the backup", inside, backup_s)
-    add_latency_row(table, "before and after it", outside, total_s - backup_s)
+    add_latency_row(table, "before and after", outside, total_s - backup_s)
     print_table(table)
     ratio = compute_latency(inside, 0.99) / compute_latency(outside, 0.99)
-    print_line(f"During the backup, the p99 was {ratio:.2f} times the p99 before and after it.")
-    print_line("Here the backup shares the processors with all nodes. For separate nodes, see docs/benchmarks.md.")
+    print_line(f"During the backup, p99 latency was {ratio:.2f} times the baseline.")
+    print_line("In this demo, the backup shares CPUs with all nodes. For isolated nodes, see docs/benchmarks.md.")
     print_chart(requests, backup)
 
     print_errors(requests)
@@ -95,5 +95,5 @@ def report_latency(requests: Sequence[Request], backup: Backup, rate: float, cla
     claims.check(
         "the cluster kept up with the load",
         answered_rate > 0.95 * rate,
-        f"{answered_rate:,.0f} requests per second answered, {rate:,.0f} planned",
+        f"{answered_rate:,.0f} requests per second (target: {rate:,.0f})",
     )

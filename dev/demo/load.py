@@ -170,7 +170,7 @@ async def main() -> None:
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--database", required=True)
     parser.add_argument("--journal", type=Path, required=True)
-    parser.add_argument("--share", type=float, default=1 / 3, help="of what the cluster can do")
+    parser.add_argument("--share", type=float, default=1 / 3, help="load as a fraction of cluster capacity")
     parser.add_argument("--seed", type=int, required=True)
     options = parser.parse_args()
     stop = asyncio.Event()

@@ -35,7 +35,7 @@ class Claims:
     def check(self, claim: str, held: bool, evidence: str) -> None:
         self.checked += 1
         self.held += held
-        verdict = "[green]held[/]" if held else "[red]BROKEN[/]"
+        verdict = "[green]PASS[/]" if held else "[red]FAIL[/]"
         console.print(f"  {verdict}  {claim}: {escape(evidence)}")
 
     @property

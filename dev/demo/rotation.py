@@ -21,7 +21,7 @@ from dev.demo.backup import Backup
 from dev.demo.report import Claims, print_table
 from quiesce.text import format_duration
 
-# Each sample costs each node about 6 ms of processor time, so more frequent samples would show in the latencies.
+# Each sample costs each node about 6 ms of CPU time, so more frequent samples would show in the latencies.
 SAMPLE_INTERVAL_S = 0.5
 SCRAPE_TIMEOUT_S = 10
 REQUESTS_METRIC = "quiesce_requests_total"
@@ -72,7 +72,7 @@ class Phase:
 def scrape_node(address: str) -> NodeCounters:
     with HTTP_CLIENT.open(f"http://{address}/metrics", timeout=SCRAPE_TIMEOUT_S) as response:
         lines = response.read().decode().splitlines()
-    # Parsing all metrics would take processor time from the cluster.
+    # Parsing all metrics would take CPU time from the cluster.
     relevant_lines = [line for line in lines if line.startswith((REQUESTS_METRIC, STATE_METRIC))]
     reads = 0
     is_drained = False
@@ -130,23 +130,23 @@ def report_rotation(samples: Sequence[Sample], backup: Backup, claims: Claims) -
     share_after = after.compute_share(drained_id)
     has_enough_reads = min(before.reads, during.reads) >= MIN_READS
     claims.check(
-        f"the other nodes took over the reads of node {drained_id}",
+        f"reads moved from node {drained_id} to the other nodes",
         has_enough_reads and share_before >= MIN_SERVING_SHARE and share_during <= MAX_DRAINED_SHARE,
-        f"it answered {during.reads_by_node.get(drained_id, 0):,} of {during.reads:,} while it was drained",
+        f"it served {during.reads_by_node.get(drained_id, 0):,} of {during.reads:,} reads while drained",
     )
     claims.check(
-        f"node {drained_id} got its reads back",
+        f"reads returned to node {drained_id}",
         after.reads >= MIN_READS and share_after >= MIN_SERVING_SHARE,
-        f"it answered {after.reads_by_node.get(drained_id, 0):,} of {after.reads:,} after the backup",
+        f"it served {after.reads_by_node.get(drained_id, 0):,} of {after.reads:,} reads after the backup",
     )
 
 
 def build_share_table(phases: Mapping[str, Phase], node_ids: Sequence[int]) -> Table:
-    table = Table("share of the reads", box=None)
+    table = Table("share of reads", box=None)
     for node_id in node_ids:
         table.add_column(f"node {node_id}", justify="right")
     table.add_column("reads", justify="right")
-    table.add_column("measured for", justify="right")
+    table.add_column("duration", justify="right")
     for name, phase in phases.items():
         shares = [f"{phase.compute_share(node_id):.0%}" for node_id in node_ids]
         table.add_row(name, *shares, f"{phase.reads:,}", format_duration(phase.seconds))

@@ -37,7 +37,7 @@ def run(*arguments: str, shown: Callable[[str], object] = bool) -> str:
     print_command(arguments)
     result = subprocess.run([*QUIESCE, *arguments], check=False, text=True, capture_output=True)
     if result.returncode != 0:
-        raise CommandFailed(f"quiesce {arguments[0]} ended with code {result.returncode}: {result.stderr}")
+        raise CommandFailed(f"quiesce {arguments[0]} exited with code {result.returncode}: {result.stderr}")
     for line in filter(shown, result.stdout.splitlines()):
         print(f"  {line}", flush=True)
     return result.stdout
@@ -104,11 +104,11 @@ def run_load(cluster: UpResult, journal: Path, seed: int) -> Iterator[float]:
         assert process.stdout is not None
         line = process.stdout.readline()
         if not line:
-            raise CommandFailed(f"the load ended with code {process.wait()}")
+            raise CommandFailed(f"the load generator exited with code {process.wait()}")
         yield json.loads(line)["rate"]
         process.send_signal(signal.SIGTERM)
         if process.wait(60) != 0:
-            raise CommandFailed(f"the load ended with code {process.returncode}")
+            raise CommandFailed(f"the load generator exited with code {process.returncode}")
     finally:
         if process.poll() is None:
             process.kill()

@@ -33,7 +33,7 @@ def choose_interval_s(now: float) -> int:
 
 def create_schedule() -> None:
     run("policies", "create", POLICY, "--every", f"{choose_interval_s(time.time())}s", "--keep-last", "10")
-    print_line("Any interval from one minute up works. The demo chose one whose first run is only seconds away.")
+    print_line("Any interval of one minute or more works. This one was chosen so that the first run starts in seconds.")
 
 
 def report_scheduled_backup(cluster: UpResult, claims: Claims) -> None:
@@ -54,4 +54,4 @@ def report_scheduled_backup(cluster: UpResult, claims: Claims) -> None:
         evidence = f"at {format_time(job.started_ms)}, from node {job.backup.node_id}, in {duration}"
     else:
         evidence = f"{JobState.Name(job.state)}: {job.error.message}"
-    claims.check("the scheduler took a backup by itself", succeeded and not job.backup.manual_run, evidence)
+    claims.check("the scheduler took a backup automatically", succeeded and not job.backup.manual_run, evidence)

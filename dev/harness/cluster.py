@@ -231,10 +231,10 @@ class RunningCluster:
 
 
 class Cluster(RunningCluster):
-    """`size` nodes and a coordinator; a context manager that starts them, waits until they serve, and ends them.
+    """A context manager that starts `size` nodes and a coordinator, waits until they serve, and stops them on exit.
 
-    `spare` is how many nodes may join later, `coordinators` how many there are, of which one leads;
-    with `metrics` each daemon shows them. `repositories` are names of further ones, in `directory`.
+    `spare` is the number of nodes that may join later. If there are several `coordinators`, one is the leader.
+    With `metrics`, every daemon serves its metrics. `repositories` names additional repositories in `directory`.
     """
 
     def __init__(
@@ -250,18 +250,28 @@ class Cluster(RunningCluster):
         coordinator_options: Mapping[str, str] | None = None,
         repositories: Sequence[str] = (),
     ) -> None:
-        listening = size + spare + coordinators
-        ports = free_ports(2 * listening if metrics else listening)
-        # Where each daemon shows them, by the address that it listens on.
-        self.metrics = {f"127.0.0.1:{port}": f"127.0.0.1:{port + listening}" for port in ports if metrics}
+        # The ports are assigned in this order: the first coordinator, the nodes (including spare ones), the other
+        # coordinators, and finally one metrics port per daemon.
+        node_count = size + spare
+        daemon_count = node_count + coordinators
+        ports = iter(free_ports(2 * daemon_count if metrics else daemon_count))
+        coordinator_ports = [next(ports)]
+        self._node_ports = {node: next(ports) for node in range(1, node_count + 1)}
+        coordinator_ports += [next(ports) for _ in range(coordinators - 1)]
+
+        # Maps each daemon's gRPC address to its metrics address.
+        self.metrics: dict[str, str] = {}
+        if metrics:
+            for port in sorted([*coordinator_ports, *self._node_ports.values()]):
+                self.metrics[f"127.0.0.1:{port}"] = f"127.0.0.1:{next(ports)}"
+
         self.directory = directory
         self.repository = directory / "repository"
         self.repository.mkdir(parents=True, exist_ok=True)
         self.await_restore = await_restore
         self._node_options = dict(node_options or {})
-        self._ports = ports
         self.members = {node: self.assign_address(node) for node in range(1, size + 1)}
-        listen = [f"127.0.0.1:{port}" for port in (ports[0], *ports[size + spare + 1 : listening])]
+        listen = [f"127.0.0.1:{port}" for port in coordinator_ports]
         self.coordinator_address = ",".join(listen)
         identity = {"cluster-name": uuid.uuid4().hex, "members": self._members_text()}
         arguments = ["--await-restore"] if await_restore else _flags(identity)
@@ -283,8 +293,8 @@ class Cluster(RunningCluster):
         self.coordinator = self.coordinators[0]
 
     def assign_address(self, node: int) -> str:
-        """Return the address of a new node. The nemesis overrides this, and `get_wrapper`, to use its own network."""
-        return f"127.0.0.1:{self._ports[node]}"
+        """Return the address of a new node. The chaos test overrides this and `get_wrapper` to use its own network."""
+        return f"127.0.0.1:{self._node_ports[node]}"
 
     def get_wrapper(self, node: int) -> Sequence[str]:
         """Return the command through which a node starts, such as `nsenter`."""

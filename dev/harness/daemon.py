@@ -78,6 +78,13 @@ class Daemon:
     def exit_code(self) -> int | None:
         return None if self._process is None else self._process.poll()
 
+    def add_startup_code(self, code: str, directory: Path) -> None:
+        """Run Python `code` in the daemon at every start, replacing any earlier code. It is stored in `directory`."""
+        directory.mkdir(exist_ok=True)
+        (directory / "sitecustomize.py").write_text(code)
+        self._through += ["env", f"PYTHONPATH={directory}"]
+        self._is_plain = False
+
     def start(self) -> None:
         """Start, or start again."""
         assert not self.running, "still running"

@@ -1,4 +1,4 @@
-"""Writes docs/errors.md, docs/rights.md, and the values in docs/limits.md. With --check, only compares them."""
+"""Generates the reference pages and the values in docs/limits.md. With --check, fails if any page is out of date."""
 
 import sys
 from pathlib import Path
@@ -19,33 +19,37 @@ ERRORS_PAGE = """\
 <!-- Written by `make generate` from client/quiesce/errors/ and client/quiesce/reasons/. Change it there. -->
 # Errors
 
-All errors that Quiesce reports, by name. The `quiesce` command prints `quiesce: NAME: MESSAGE`. With `--output json` it
-prints reason, message, fields and exit code.
+This page lists every error that Quiesce reports. The `quiesce` command prints errors as `quiesce: NAME: MESSAGE`. With
+`--output json`, it prints the error's reason, message, fields and exit code instead.
 
 * [Exit codes](#exit-codes): what a script can do next
 * [All errors by name](#errors-by-name)
 
 ## Exit codes
 
-Use the exit code to decide what to do next, and the reason to recognise one error.
+In a script, use the exit code to decide what to do next. To detect one specific error, check its reason.
 
 | exit code | meaning |
 |---|---|
 {codes}
-| 130 | Ctrl-C was pressed, or the answer to a question was not yes. |
-| 141 | The program that read the output has ended. |
+| 130 | The command was interrupted with Ctrl-C, or a confirmation prompt was declined. |
+| 141 | Broken pipe: the program that was reading the output exited. |
 
 ## Errors by name
 
-* **Not applied**: certainly nothing of the request was applied, and nothing will be applied later. In Python, these
-  errors are instances of `NotApplied`. Other errors do not promise this.
-* **Retried**: the request changed nothing, and it may succeed on another node or later. The client library repeats such
-  a request until the deadline. Your own client may do the same.
+Two columns of the table show whether it is safe to repeat a failed request:
 
-Over gRPC an error arrives with the status below and a `google.rpc.ErrorInfo`. Its `domain` is `quiesce`, its `reason`
-is in the table, and its `metadata` has the fields that the message shows in braces. `metadata` also has `retryable`,
-`true` or `false`, for clients that do not know the `reason`. The Python client raises the class in the table, from
-`quiesce.errors`. Many errors share a class, and the attribute `reason` tells them apart.
+* **Not applied**: the request had no effect, and is guaranteed not to take effect later. In Python, these errors are
+  instances of `NotApplied`. Other errors give no such guarantee.
+* **Retried**: the request had no effect, and may succeed later or on another node. The client library retries it until
+  the deadline, and your own client can safely do so too.
+
+Over gRPC, each error has the status code shown below, and carries a `google.rpc.ErrorInfo` with the `domain` `quiesce`
+and the listed `reason`. Its `metadata` contains the fields that appear in braces in the message. It also contains
+`retryable` (`true` or `false`), so that a client can handle a `reason` that it does not recognise.
+
+The Python client raises the listed class, which you can import from `quiesce.errors`. Many errors share a class, so
+use the `reason` attribute to tell them apart.
 
 | name | reason | Python class | exit code | gRPC status | not applied | retried | message |
 |---|---|---|---|---|---|---|---|
@@ -56,12 +60,12 @@ RIGHTS_PAGE = """\
 <!-- Written by `make generate` from proto/ and core/quiesce_core/server/access.py. Change it there. -->
 # Roles and rights
 
-What each role may do, and the right that each method needs. `access.proto` describes the rights. To create users, see
-[Security](guide/security.md).
+This page lists the rights that each role grants, and the right that each gRPC method requires. The rights themselves
+are described in `access.proto`. To create users, see [Security](guide/security.md).
 
-Daemons present their certificates, and have all rights. Every user has the right `connect`. Methods with
-the right `public` need no token. The methods of the package `quiesce.internal.v1` are not listed here: they all
-need the right `coordinate`, which no role has.
+Every user has the `connect` right, and `public` methods can be called without a token. Daemons authenticate with their
+certificates, which grant all rights. Methods in the `quiesce.internal.v1` package are not listed, because they all
+require the `coordinate` right, which only daemons have.
 
 ## Rights of the roles
 
@@ -75,17 +79,17 @@ need the right `coordinate`, which no role has.
 |---|---|---|
 {methods}
 
-Some requests need a further right:
+Some requests require an additional right:
 
 | request | right |
 |---|---|
 | a recovery from a file | write |
 | a recovery with a condition; a policy or a restore drill with assertions | read |
-| a backup that creates its repository again | protection |
+| a backup that recreates its repository | protection |
 | reading a snapshot of another cluster | restore |
 
-The rights `backup`, `retention`, `members`, `purge`, `protection` and `audit` affect the whole cluster. A user who is
-limited to databases cannot use them.
+The `backup`, `retention`, `members`, `purge`, `protection` and `audit` rights affect the whole cluster, so they are not
+available to users who are restricted to specific databases.
 """
 
 # The handlers of these methods check a second right in every call.
@@ -118,7 +122,7 @@ def render_rights() -> str:
         needed = [required_right, *FURTHER_RIGHTS.get(method, ())]
         roles = ", ".join(names[role] for role, role_rights in ROLE_RIGHTS.items() if role_rights.issuperset(needed))
         right_names = " and ".join(map(format_right, needed))
-        callers = {RIGHT_PUBLIC: "everybody", RIGHT_CONNECT: "all"}.get(required_right, roles)
+        callers = {RIGHT_PUBLIC: "no login required", RIGHT_CONNECT: "all"}.get(required_right, roles)
         method_rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {right_names} | {callers} |")
     return RIGHTS_PAGE.format(
         rights=" | ".join(map(format_right, rights)),

@@ -1,7 +1,8 @@
-"""A node daemon from start to stop: it acquires its resources, creates and connects its parts, and stops them in order.
+"""The life cycle of the node daemon: startup, the wiring of its components, and orderly shutdown.
 
-`run_daemon` determines whose data directory this is. `RunningNode` is a node that has data. `_serve_and_repair`
-alternates between it and a `RepairingNode` if the store is damaged.
+`run_daemon` opens the ports, locks the data directory, and determines the node's identity. A node without data first
+joins a cluster, waits for a restore, or bootstraps a new cluster. `RunningNode` then serves clients. If the store
+turns out to be damaged, `_serve_and_repair` runs a `RepairingNode` to fetch a new store, and then resumes serving.
 """
 
 from __future__ import annotations
@@ -119,12 +120,12 @@ from quiesce_node.worker.runner import CheckpointWorkers
 
 _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
-# After this time without a call of a client, workers make no more pauses.
+# Workers stop throttling themselves after this long without a client request.
 _CLIENTS_GONE_S = 1.0
 _READ_METHODS = ("Get", "Lookup", "ReadRanges", "Scan", "ScanIndex", "OpenView")
 _CHANGES = "quiesce.v1.Changes"
 _CANCEL_GRACE_S = 0.5
-# A node that stops waits this long for its leadership transfer, and for the last check of its log.
+# During shutdown, the timeout for the leadership transfer, and for the final check of the Raft log.
 _STOP_STEP_TIMEOUT_S = 5.0
 _MIN_WORKSPACE_BYTES = 4 << 20
 _log = structlog.get_logger("node")
@@ -133,28 +134,32 @@ _log = structlog.get_logger("node")
 async def run_daemon(config: NodeConfig) -> None:
     """Run a node until SIGTERM or SIGINT.
 
-    If its data is lost or damaged, and it knows other members, it waits for `quiesce nodes replace` instead of failing.
+    If the node's data is lost or damaged and other members are known, the daemon does not fail. It restarts its
+    process and waits for `quiesce nodes replace`.
 
     Raises:
-        InvalidConfiguration, AddressInUse, DirectoryInUse, DirectoryNotEmpty: it cannot start; nothing was written.
+        InvalidConfiguration, AddressInUse, DirectoryInUse, DirectoryNotEmpty: startup failed; nothing was written.
         DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors.
         PeersUnreachable: there was no leader within the configured time.
         NodeRemoved: the node was removed from its cluster, or its id was used by a removed node.
-        NodeIdTaken, WrongCluster: it cannot join the configured cluster.
+        NodeIdTaken, WrongCluster: the node cannot join the configured cluster.
         DataDirectoryTooOld: an older version wrote the data directory; nothing was written.
         NodeBelowLevel: the cluster needs a newer version of this program.
-        WrongCertificate: it has the certificate of another node.
+        WrongCertificate: the certificate belongs to another node.
         DirectoryLost: the node is a member of the cluster, but its data directory is new.
-        RepositoryUnusable, RepositoryKeyRequired, RepositoryMissing: a new node cannot look for its snapshots.
+        RepositoryUnusable, RepositoryKeyRequired, RepositoryMissing: a new node cannot check for existing snapshots.
     """
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signal_number, _handle_stop_signal, stop)
     check_own_certificate(config.node_id)
     data = DataDirectory(config.data)
+
+    # There is a cause if this process was started by `restart_to_await_replacement` below.
     if (cause := take_replacement_cause()) is not None:
         await _await_replacement(config, data, cause, stop)
         return
+
     try:
         await _acquire_resources_and_run_node(config, data, stop)
     except QuiesceError as error:
@@ -180,6 +185,7 @@ async def _await_replacement(config: NodeConfig, data: DataDirectory, cause: Qui
 
 
 async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> None:
+    """Check the data directory, acquire the ports and the directory lock, and run the node until `stop` is set."""
     if data.restore_identity():
         _log.error("the identity file was damaged or missing, and was restored from its copy. Check the disk")
         RepairHistory(data, is_enabled=config.self_repair).add("its identity file was damaged or missing")
@@ -193,14 +199,15 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
             check_bootstrap_config(config)
     elif identity.removed:
         raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
-    # Open both ports before the directory is locked: if an address is in use, nothing must be written.
+
+    # Open both ports before locking the directory, so that nothing is written if an address is in use.
     server = _open_client_server(config)
     peer_server = PeerServer(config.node_id, to_internal_address(config.listen))
     await peer_server.start()
     try:
         data.lock()
         try:
-            # A restore may take hours. Without an answer to its probe, Kubernetes would end it.
+            # Serve probes from the start. A restore may take hours, and Kubernetes kills a pod that does not respond.
             monitor = NodeMonitor()
             with serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready, monitor.list_pools):
                 if await _wait_for_disk_reserve(config, data, stop):
@@ -214,7 +221,7 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
 
 
 def _open_client_server(config: NodeConfig) -> RpcServer:
-    """Return a server at the port for clients. Raises AddressInUse."""
+    """Return a server that listens on the client port. Raise AddressInUse if the port is taken."""
     server = RpcServer(to_client_address(config.listen))
     server.listen()
     return server
@@ -228,7 +235,12 @@ async def _identify_and_run_node(
     monitor: NodeMonitor,
     stop: asyncio.Event,
 ) -> None:
-    """Determine the identity of the node, and run it."""
+    """Load or create the node's identity, and then serve until `stop` is set.
+
+    A node without an identity gets one by joining a cluster, by being restored, or as an initial member of a new
+    cluster. The steps that wait return None if the daemon is stopped. A step that serves calls also stops `server`,
+    so a new server is opened after it.
+    """
     identity = read_identity(data.path)
     if identity is None and config.join:
         identity = await join_cluster(config, data, stop)
@@ -245,6 +257,7 @@ async def _identify_and_run_node(
     else:
         identity = confirm_identity(config, data, identity)
     await asyncio.to_thread(data.remove_restore_files)
+
     if read_bootstrap_record(data.path) is not None:
         with report_ready_to_systemd():
             identity = await agree_on_cluster_id(config, identity, data, server, peer_server, stop)
@@ -262,11 +275,13 @@ async def _serve_and_repair(
     monitor: NodeMonitor,
     stop: asyncio.Event,
 ) -> None:
-    """Serve until `stop` is set. Whenever the store is damaged, get a new one from the other nodes, and serve again.
+    """Serve until `stop` is set. Whenever the store is damaged, fetch a new one from the other nodes and resume.
+
+    Damage is recorded in the data directory, so the next iteration, or the next process, starts with the repair.
 
     Raises:
-        DamagedStore: the store is damaged, and the node must not repair it.
-        The other errors of `RunningNode.run` and `RepairingNode.run`.
+        DamagedStore: the store is damaged, and the node is not allowed to repair it.
+        QuiesceError: see `RunningNode.run` and `RepairingNode.run`.
     """
     while True:
         data.restore_identity()
@@ -322,7 +337,7 @@ def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark:
 
 
 async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> bool:
-    """Free the space that a start needs, or wait for it. Return False if the daemon is stopped first."""
+    """Free the disk space needed for startup, or wait for it. Return False if the daemon is stopped first."""
     try:
         needed_bytes = await asyncio.to_thread(free_space_for_start, data, _get_reserve_bytes(config))
         return await wait_for_free_space(data.path, needed_bytes, stop, read_free_bytes)
@@ -339,7 +354,7 @@ def _compute_default_change_log_limit(data: Path) -> int:
 
 
 def _compute_workspace_bytes(config: NodeConfig) -> int:
-    """Return the free space to which the sizes of the log and the store are fitted. It is less only on a small disk."""
+    """Return the working space from which the log and the store derive their sizes. It shrinks only on small disks."""
     reserve_bytes = max(_get_reserve_bytes(config), compute_default_reserve_bytes(config.data))
     return min(max(reserve_bytes, _MIN_WORKSPACE_BYTES), FULL_WORKSPACE_BYTES)
 
@@ -348,19 +363,20 @@ def _handle_stop_signal(stop: asyncio.Event) -> None:
     if stop.is_set():
         _log.warning("second stop signal received: exiting immediately")
         os._exit(1)
-    # Only here, because systemd kills a daemon that reports this and then continues, as it does after damage.
+    # Do not report this in `_shut_down`, which also runs before a repair. systemd kills a daemon that reports
+    # STOPPING and then keeps running.
     notify_systemd("STOPPING=1")
     stop.set()
 
 
 class NodeMonitor:
-    """Answers Prometheus and probes. Until `node` is set, the daemon is alive, is not ready, and has no metrics."""
+    """Supplies metrics and readiness. While `node` is None, the daemon is alive but not ready, and has no metrics."""
 
     def __init__(self) -> None:
         self.node: RunningNode | None = None
 
     def is_ready(self) -> bool:
-        """Return whether the node serves clients. Any thread."""
+        """Return whether the node is serving clients. Safe to call from any thread."""
         node = self.node
         return node is not None and node.is_ready()
 
@@ -369,12 +385,12 @@ class NodeMonitor:
         return [] if self.node is None else self.node.collect_metrics()
 
     def list_pools(self) -> list[Pool]:
-        """Return the pools of the node."""
+        """Return the node's admission control pools."""
         return [] if self.node is None else self.node.list_pools()
 
 
 class RunningNode:
-    """Serves until it is stopped, or until one of its parts fails."""
+    """A node with a usable store. It serves until it is stopped or one of its components fails."""
 
     def __init__(
         self,
@@ -384,25 +400,30 @@ class RunningNode:
         server: RpcServer,
         peer_server: PeerServer,
     ) -> None:
+        """Create and connect the node's components, in dependency order. `run` starts them."""
         self._config = config
         self._identity = identity
         self._data = data
         self._server = server
         self._peer_server = peer_server
         self._read_executor = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
-        watermark = self._watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
+
+        watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
+        self._watermark = watermark
         workspace_bytes = _compute_workspace_bytes(config)
-        # On a nearly full disk, no compaction may begin before the compactor has seen the tables.
+        # On a nearly full disk, compactions must wait until the compactor has inspected the tables.
         files = StoreFileSystem(
             workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve, cache_bytes=config.cache_size
         )
         self._state = ReplicatedState(data.path, identity.node_id, files)
         self._state.on_checkpoint = partial(self._on_checkpoint, data)
-        # The first reason why this node cannot continue: its removal, or damage.
+
+        # Resolves to the first error that stops this node, such as its removal or a damaged store.
         self._failure: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         self._address_reconciler = AddressReconciler(identity, config.members, data.path, self._state)
         self._consensus = self._create_consensus()
         self._leadership = NodeLeadership(self._consensus, self._state)
+
         self._calls = ClientCalls(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
@@ -419,6 +440,7 @@ class RunningNode:
         self._proposals = Proposer(self._consensus, clock, lambda: self._state.level, self._state.stopwatch.seconds)
         self._proposals.compute_work_limit = self._state.compute_work_limit
         self._latencies = ClientLatencies(server.requests)
+
         self._create_workers()
         self._serving_control = ServingControl(
             calls=self._calls,
@@ -436,12 +458,13 @@ class RunningNode:
         config = self._config
         identity = self._identity
         options = _build_consensus_options(config, self._data, self._watermark)
+        initial_members = self._address_reconciler.initial_members
+        own_address = self._address_reconciler.choose_own_address(config.advertise)
         return Consensus(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
             cluster_name=identity.lineage.name,
-            members=self._address_reconciler.initial_members
-            | {identity.node_id: self._address_reconciler.choose_own_address(config.advertise)},
+            members=initial_members | {identity.node_id: own_address},
             directory=self._data.raft,
             state=self._state,
             on_removed=self._on_removed,
@@ -449,7 +472,10 @@ class RunningNode:
         )
 
     def _create_workers(self) -> None:
-        """Create the parts that read checkpoints in other processes."""
+        """Create the components that read checkpoints in child processes: for scrubs, snapshots and index builds.
+
+        Also create the replica monitor, which starts a repair when the store is found to be damaged.
+        """
         identity = self._identity
         data = self._data
         watermark = self._watermark
@@ -491,10 +517,11 @@ class RunningNode:
         self._state.may_verify = lambda: not watermark.nearly_exhausted
 
     def _create_disk_upkeep(self) -> None:
-        """Create the parts that keep free space on the disk, and watch its speed."""
+        """Create the components that keep disk space free and monitor disk latency, and hook them into writes."""
         config = self._config
         data = self._data
         watermark = self._watermark
+        # The ballast is a placeholder file that can be deleted to free space on a full disk.
         ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
         ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
         self._compactor = Compactor(self._state.store, data, watermark, ballast, self._calls.scans)
@@ -516,6 +543,9 @@ class RunningNode:
             limit_bytes=change_log_limit_bytes,
             refuses_writes=self._free_space.refuses_writes,
         )
+
+        # This cannot be a constructor argument, because the free space monitor depends on `ServingControl`, which
+        # depends on the proposer. It is set before the node accepts any call.
         self._proposals.admit_command = self._free_space.admit_command
         self._state.before_write = data.wait_while_frozen
         self._disk_latency = DiskLatencyMonitor(
@@ -527,6 +557,7 @@ class RunningNode:
         )
 
     def _create_node_service(self) -> NodeService:
+        """Create the administrative gRPC service, which reports status and manages members, leases and snapshots."""
         config = self._config
         return NodeService(
             identity=self._identity,
@@ -558,7 +589,10 @@ class RunningNode:
         )
 
     def _register_services(self) -> None:
-        """Create the services for clients, and add all services to the server."""
+        """Create the client-facing gRPC services, and register all services with the server.
+
+        Client-facing services are registered through an `Intake`, which applies admission control to their calls.
+        """
         server = self._server
         calls = self._calls
         proposals = self._proposals
@@ -574,6 +608,7 @@ class RunningNode:
             scan_stall_s=self._config.scan_stall,
             authorizer=server.authorizer,
         )
+
         self._intake = server.create_intake(
             calls.create_pool("data_calls", self._config.max_requests),
             admit={f"/{RECORDS}/Write": records.writes.admit_call},
@@ -585,6 +620,7 @@ class RunningNode:
         )
         self._intake.hook_builders.append(partial(build_role_check, self._read_replication))
         clients = self._intake.as_server
+
         records_pb2_grpc.add_RecordsServicer_to_server(records, clients)
         databases = DatabasesService(calls, reads, proposals, scheduler)
         databases_pb2_grpc.add_DatabasesServicer_to_server(databases, clients)
@@ -606,10 +642,12 @@ class RunningNode:
         )
         changes_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
         change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, clients)
+
         if server.authorizer is not None:
             server.authorizer.authenticate_user = self._tokens.authenticate
             server.authorizer.find_cached_user = self._tokens.find_cached_caller
-        # Its calls have another pool, because a client with too many reads and writes must still learn the members.
+
+        # These calls use a separate pool, so that a client at its request limit can still discover the members.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
         checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(self._node_service, server.grpc)
         node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(self._node_service, server.grpc)
@@ -617,23 +655,24 @@ class RunningNode:
     async def _read_replication(self) -> Replication:
         replication = self._state.store.state.replication
         if replication.role != CLUSTER_ROLE_PRIMARY:
-            # Only the leader refuses a call, because a follower may not have applied the promotion yet.
+            # Leave the rejection to the leader, because a follower may not have applied a promotion yet.
             self._proposals.check_accepts_writes()
         return replication
 
     async def run(self, monitor: NodeMonitor, stop: asyncio.Event) -> None:
-        """Serve until `stop` is set.
+        """Start Raft, the gRPC server and the background tasks. Serve until `stop` is set, and then shut down.
 
         Raises:
-            DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors, at the start or later.
-                A failed write to the disk ends the process instead.
+            DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors, at startup or later.
+                A failed disk write terminates the process instead.
             PeersUnreachable: there was no leader within the configured time.
             NodeRemoved: the node was removed from its cluster.
         """
         await self._set_health(False)
         with close_on_error(self._state.close):
             await self._consensus.start()
-        # Until now the server is unused, so a repair can take it over.
+
+        # Register the services only now, so that a repair can reuse the server if the start above finds damage.
         self._register_services()
         self._peer_server.set_handlers(self._consensus.peer_handlers)
         # Reflection lists only the public services.
@@ -646,6 +685,7 @@ class RunningNode:
             cluster_name=self._identity.lineage.name,
             cluster_id=self._identity.cluster_id,
         )
+
         monitor.node = self
         try:
             with report_ready_to_systemd(self._consensus.await_progress):
@@ -655,8 +695,8 @@ class RunningNode:
             await self._shut_down()
 
     def is_ready(self) -> bool:
-        """Return whether the node serves clients, and has the vote that it asks for."""
-        # Kubernetes stops the next node when this one is ready. The cluster may then need the vote of this node.
+        """Return whether the node is serving clients and, if `promote` is set, has become a voter."""
+        # In a rolling update, Kubernetes stops the next node once this one is ready. The quorum may then need its vote.
         has_vote = not self._config.promote or is_voter(self._identity.node_id, self._state)
         return has_vote and self._calls.gate.state is GateState.SERVING
 
@@ -670,10 +710,11 @@ class RunningNode:
         ]
 
     def list_pools(self) -> list[Pool]:
-        """Return the pools of both ports, and of the log."""
+        """Return the admission control pools for the client port, the peer port and the Raft log."""
         return [*self._server.admission, self._peer_server.connections, self._consensus.proposal_bytes]
 
     async def _run_background_tasks(self, stop: asyncio.Event) -> None:
+        """Run all background tasks until `stop` is set or the node fails. If any task exits, the rest are cancelled."""
         await run_until_first_completes(
             stop.wait(),
             self._raise_on_failure(),
@@ -700,7 +741,7 @@ class RunningNode:
         )
 
     async def _forward_audit_entries(self) -> None:
-        """Send the entries of this node for the audit log to the leader, until cancelled."""
+        """Send this node's audit entries to the leader until cancelled."""
         if self._server.authorizer is None:
             await asyncio.Event().wait()
             return
@@ -710,13 +751,14 @@ class RunningNode:
     async def _become_voter(self) -> None:
         if self._config.promote:
             await become_voter(self._identity.node_id, self._state, self._list_client_addresses())
+        # Wait forever, because the node stops when any background task returns.
         await asyncio.Event().wait()
 
     def _list_client_addresses(self) -> list[str]:
         return [to_client_address(self._config.advertise), *self._consensus.peers.addresses.values()]
 
     def _has_clients(self) -> bool:
-        """Return whether clients read from this node, or write to the cluster."""
+        """Return whether clients are currently reading from this node or writing to the cluster."""
         last_call_s = max(self._latencies.reads.last_call_s, self._state.last_client_write_s)
         return bool(self._calls.scans) or time.monotonic() < last_call_s + _CLIENTS_GONE_S
 
@@ -725,7 +767,7 @@ class RunningNode:
         self._workers.capture_digests(epoch, self._state.store, self._read_executor)
 
     def _on_removed(self) -> None:
-        # Record the removal before anything else. However this process ends, the next one must know of it.
+        # Persist the removal first, so that it survives a crash.
         try:
             failure: QuiesceError = self._address_reconciler.record_removal()
         except QuiesceError as error:
@@ -734,14 +776,14 @@ class RunningNode:
             self._failure.set_result(failure)
 
     def _on_fatal(self, end_process: Callable[[BaseException], None], error: BaseException) -> None:
-        """End the process, unless only the store is damaged. The thread that has failed calls this."""
+        """Terminate the process, unless only the store is damaged. Called from the thread that failed."""
         if isinstance(error, DamagedStore):
             self._failure.get_loop().call_soon_threadsafe(self._on_damage, error)
         else:
             end_process(error)
 
     def _on_damage(self, error: QuiesceError) -> None:
-        """Stop serving. The other data of this node could be damaged as well, and the other nodes have all of it."""
+        """Stop serving after a failed read. More local data could be damaged, and the other nodes have full copies."""
         if isinstance(error, DamagedStore):
             self._set_store_aside(_describe_damage(error))
         else:
@@ -749,9 +791,10 @@ class RunningNode:
             self._stop_with_error(error)
 
     def _set_store_aside(self, damage: StoreDamage) -> None:
+        """Mark the store as damaged and stop serving, so that `_serve_and_repair` replaces it."""
         if self._failure.done():
             return
-        # Record the damage first. However this process ends, the next one must know of it.
+        # Persist the marker first, so that it survives a crash.
         try:
             mark_store_damaged(self._data, damage)
         except QuiesceError as error:
@@ -768,16 +811,19 @@ class RunningNode:
         raise await self._failure
 
     async def _shut_down(self) -> None:
+        """Stop accepting calls, give up leadership, let running calls finish, and then close all components."""
         _log.info("stopping")
         self._serving_control.stop_serving()
         await self._set_health(False)
         await self._workers.stop()
         await self._leadership.step_down(_STOP_STEP_TIMEOUT_S, leaving=True)
-        # After damage, the apply may have ended, so that waiting calls would never finish.
+
+        # If the store is damaged, the applier may have stopped, and pending calls would never finish.
         grace_s = _CANCEL_GRACE_S if self._data.damage_marker.exists() else self._config.drain_grace
         if not await self._intake.wait_until_idle(grace_s):
             _log.warning("cancelling calls that are still running", running=self._intake.calls.used)
             self._calls.cancel_reads()
+
         await self._server.stop(_CANCEL_GRACE_S)
         await self._peer_server.stop()
         await self._replica_monitor.check_log_before_stop(_STOP_STEP_TIMEOUT_S)
@@ -792,7 +838,7 @@ class RunningNode:
 
 
 async def run_until_first_completes(*coroutines: Coroutine[Any, Any, Any]) -> None:
-    """Run all coroutines until the first one ends. Cancel the others, and raise its error, if any."""
+    """Run coroutines until the first one finishes, and cancel the others. If it failed, raise its error."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -807,12 +853,12 @@ async def run_until_first_completes(*coroutines: Coroutine[Any, Any, Any]) -> No
 async def warn_while_leaderless(
     get_leader_id: Callable[[], int], *, describe_members: Callable[[], str], require_within_s: float
 ) -> None:
-    """Log a warning every ten seconds while there is no leader. Runs until cancelled.
+    """Log a warning every ten seconds while there is no leader. Run until cancelled.
 
     Args:
-        get_leader_id: returns the id of the known leader; 0: none.
-        describe_members: returns the members as text for the log.
-        require_within_s: give up if there was no leader within this time after the start; 0: never.
+        get_leader_id: returns the current leader's id, or 0 if there is none.
+        describe_members: formats the member list for messages.
+        require_within_s: fail if no leader was ever seen within this time after startup. 0 disables the timeout.
 
     Raises:
         PeersUnreachable: there was no leader in time.

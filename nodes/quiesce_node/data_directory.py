@@ -1,6 +1,8 @@
-"""The data directory of a node: its layout, its lock, and the file that says to which node it belongs.
+"""A node's data directory: its layout, its lock, and the identity file, which records its node id and cluster.
 
-`identity.json` is written last when a node is created. A directory without it holds no complete node.
+A bootstrap, a restore or a salvage creates a node in several steps, and may crash between any two of them. It
+therefore first creates an "unfinished" marker, which allows the next attempt to delete the leftovers, and writes
+`identity.json` last. A directory without that file does not contain a complete node.
 """
 
 from __future__ import annotations
@@ -29,19 +31,19 @@ from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 
 IDENTITY_FILE = "identity.json"
-# Exists until the node has met all initial members of a new cluster.
+# Exists while the node is still bootstrapping a new cluster with the other initial members.
 BOOTSTRAP_FILE = "meeting"
 _FORMAT = 3
-# The identity stands for the whole directory, because RocksDB cannot open a store without changing its files.
+# The identity file's format versions the entire directory, because RocksDB cannot open a store without modifying it.
 _OLDER_FORMATS = (1, 2)
 _LOCK_FILE = "lock"
 _UNFINISHED_MARKER = "bootstrap.unfinished"
-# What the attempts of a restore pass on to each other.
+# Contains the state that is kept from one restore attempt to the next.
 _RESTORE_DIRECTORY = "restore"
-# Each attempt adds one id, until the first member has finished. That id is among the latest ones.
+# Each restore attempt adds a cluster id until one member succeeds, so the id that matters is among the most recent.
 _MAX_PREPARED_CLUSTERS = 100
-# Files that a bootstrap or a restore creates, and that the next attempt removes. The identity comes first: after a
-# crash during the removal, the rest must not look like a node.
+# Files that a bootstrap or a restore creates, and that the next attempt deletes. The identity is deleted first, so that
+# the remaining files do not look like a node after a crash.
 _NODE_FILES = (
     IDENTITY_FILE,
     "raft",
@@ -69,19 +71,20 @@ _MALFORMED_IDENTITY_ERRORS = (
 )
 # The data of replaced nodes. It stays inside the data directory, which may be the only writable place on its disk.
 _REPLACED_DIRECTORY = "replaced"
-# These belong to no node. File systems create `lost+found` at a mount point.
+# These do not belong to a node. File systems create `lost+found` at a mount point.
 _IGNORED_FILES = (_LOCK_FILE, _REPLACED_DIRECTORY, "lost+found")
 
 
 class DataDirectory:
-    """The paths in a node's data directory. Call `lock` first."""
+    """The paths in a node's data directory, and the operations on them. Call `lock` first."""
 
     def __init__(self, path: Path) -> None:
+        """Compute the paths, without touching the disk."""
         self.path = path
         self.raft = path / "raft"
         self.store = path / "store"
         self.checkpoints = path / "checkpoints"
-        # The checkpoints of state transfers.
+        # Checkpoints that are being sent or received in a state transfer.
         self.outgoing_checkpoints = self.raft / "outgoing"
         self.incoming_checkpoints = self.raft / "incoming"
         self.ballast = path / "ballast"
@@ -90,7 +93,7 @@ class DataDirectory:
         self.damaged_store = path / "damaged-store"
         self.repairs = path / "repair.json"
         self.scrub = path / "scrub"
-        # Its parent has all files of the running step of the scrub.
+        # The parent directory contains all files of the current scrub step.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
         self.downloads = path / _RESTORE_DIRECTORY / "downloads"
         self._replaced = path / _REPLACED_DIRECTORY
@@ -99,14 +102,14 @@ class DataDirectory:
         self._lock_descriptor: int | None = None
 
     def lock(self) -> None:
-        """Create the directory if it is missing, and lock it until `unlock` or the end of the process.
+        """Create the directory if necessary, and lock it until `unlock` is called or the process exits.
 
         Raises:
             DirectoryInUse: another process holds the lock.
             DiskFailed: the directory cannot be created or opened.
-            DataDirectoryTooOld: an older version wrote it. Not even the lock file is touched.
+            DataDirectoryTooOld: an older version wrote the directory. Nothing is modified, not even the lock file.
         """
-        # `quiesce nodes check` must be able to lock a damaged directory.
+        # Check only the format version, because `quiesce nodes check` must be able to lock a damaged directory.
         with suppress(DamagedStore, DiskFailed):
             read_identity(self.path)
         try:
@@ -116,13 +119,13 @@ class DataDirectory:
             raise reasons.build_disk_error("open", self.path, error) from error
 
     def wait_while_frozen(self) -> None:
-        """Block this thread while the file system of the locked directory is frozen, as by `fsfreeze`.
+        """Block this thread while the locked directory's file system is frozen, for example by `fsfreeze`.
 
-        RocksDB holds the interpreter lock while it writes. If it blocked, the node could not even report its disk.
-        Linux blocks an empty write in the same way, and Python releases the interpreter lock for it.
+        RocksDB holds the interpreter lock while it writes, so a blocked write would stop the node from even reporting
+        the problem. Linux also blocks a zero-length write, for which Python does release the interpreter lock.
         """
         if self._lock_descriptor is not None:
-            # The write that follows reports any error.
+            # The real write that follows will report any error.
             with suppress(OSError):
                 os.write(self._lock_descriptor, b"")
 
@@ -133,33 +136,36 @@ class DataDirectory:
             self._lock_descriptor = None
 
     def check_empty_or_unfinished(self) -> None:
-        """Check that a new node can be created here: the directory is empty, or an earlier attempt was not finished.
+        """Check that a new node can be created here: the directory must be empty, or marked as unfinished.
 
         Raises:
-            DirectoryNotEmpty: it has other files.
-            DiskFailed: it cannot be read.
+            DirectoryNotEmpty: the directory contains other files.
+            DiskFailed: the directory cannot be read.
         """
         if self._list_contents():
             raise reasons.directory_not_empty(path=self.path)
 
     def save_identity_copy(self, identity: NodeIdentity) -> None:
-        """Keep a copy of the identity beside the Raft log, whose promises belong to that id. Raises DiskFailed."""
+        """Keep a copy of the identity next to the Raft log, whose votes belong to this node id. Raises DiskFailed."""
         if self.raft.is_dir() and self.read_identity_copy() != identity:
             write_identity(self.raft, identity)
 
     def read_identity_copy(self) -> NodeIdentity | None:
-        """Return the copy of the identity, or None if it is damaged, or the directory is being emptied."""
+        """Return the copy of the identity, or None if it is unusable or the directory is marked as unfinished."""
         return None if (self.path / _UNFINISHED_MARKER).exists() else read_intact_identity(self.raft)
 
     def restore_identity(self) -> bool:
-        """Replace a damaged or missing identity with its copy. Return whether that has happened. Raises DiskFailed."""
-        if read_intact_identity(self.path) is not None or (identity := self.read_identity_copy()) is None:
+        """Replace a damaged or missing identity with its copy. Return whether it was replaced. Raises DiskFailed."""
+        if read_intact_identity(self.path) is not None:
+            return False
+        identity = self.read_identity_copy()
+        if identity is None:
             return False
         write_identity(self.path, identity)
         return True
 
     def check_identity_not_lost(self) -> None:
-        """Check that a directory without an identity does not contain the rest of a node. Raises DamagedStore."""
+        """Raise DamagedStore if this directory, which has no identity file, still contains a node's data."""
         if self._list_contents() and any(path.is_dir() for path in (self.raft, self.store, self._replaced)):
             raise DamagedStore(path=self.path, detail=f"{IDENTITY_FILE} is missing")
 
@@ -172,9 +178,9 @@ class DataDirectory:
         return set() if _UNFINISHED_MARKER in names else names.difference(_IGNORED_FILES)
 
     def set_aside_contents(self, successor_id: int) -> Path | None:
-        """Move all files of a replaced node into a subdirectory, and return it. None: there were no files.
+        """Move a replaced node's files into a subdirectory. Return the subdirectory, or None if there were no files.
 
-        The Raft log moves first. After a crash, the rest can therefore never start, and the replacement continues.
+        The Raft log is moved first, so that after a crash the old node cannot start again, and the replacement resumes.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -186,11 +192,14 @@ class DataDirectory:
             names = sorted(self._list_contents(), key=lambda name: name != self.raft.name)
             if not names:
                 return None
+
+            # Never overwrite files that were set aside earlier.
             while any((target / name).exists() for name in names):
                 target = target.with_name(f"{target.name}-again")
             target.mkdir(parents=True, exist_ok=True)
             sync_directory(self._replaced)
             sync_directory(self.path)
+
             for name in names:
                 (self.path / name).rename(target / name)
                 sync_directory(target)
@@ -201,12 +210,12 @@ class DataDirectory:
         return target
 
     def begin_initialization(self, *, for_restore: bool = False) -> None:
-        """Start to create a node. First remove what an unfinished attempt has left.
+        """Begin creating a node: mark the directory as unfinished, and delete the leftovers of earlier attempts.
 
-        With `for_restore`, the downloads of earlier attempts and the prepared cluster ids stay.
+        With `for_restore`, the cached downloads and the prepared cluster ids are kept.
 
         Raises:
-            DirectoryNotEmpty: there are files that do not come from an unfinished attempt.
+            DirectoryNotEmpty: the directory contains files that were not left by an unfinished attempt.
             DiskFailed: the disk reported an error.
         """
         self.check_empty_or_unfinished()
@@ -225,9 +234,9 @@ class DataDirectory:
             self.remove_restore_files()
 
     def discard_contents(self, *, for_restore: bool = False) -> None:
-        """Empty the directory of a node that never took part in a cluster. After a crash, the next start finishes this.
+        """Empty the directory of a node that never took part in a cluster. After a crash, the next start completes it.
 
-        With `for_restore`, the files for the next attempt stay, as in `begin_initialization`.
+        With `for_restore`, the files needed by the next restore attempt are kept, as in `begin_initialization`.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -242,10 +251,10 @@ class DataDirectory:
             self.finish_initialization()
 
     def prepare_restore(self, cluster_id: str) -> None:
-        """Record durably that this directory is meant for a new cluster, and has not taken part in it.
+        """Durably record that this node is going to be restored into `cluster_id`, and has not yet taken part in it.
 
-        Without this record, a node whose restore has failed would look like a member that has lost its disk, and with
-        the disk its votes and acknowledgements. Such a member must never return under its old id.
+        Without this record, a node whose restore failed would look like a member that lost its disk. Such a member
+        has forgotten its votes and acknowledgements, so it must never rejoin under its old id.
 
         Raises:
             DirectoryNotEmpty, DiskFailed: as in `begin_initialization`.
@@ -262,14 +271,14 @@ class DataDirectory:
         write_durably(self._prepared_path, seal_json(_PreparedRestores(cluster_ids)))
 
     def read_prepared_cluster_ids(self) -> list[str]:
-        """Return the ids that `prepare_restore` has recorded. A record that cannot be read proves nothing."""
+        """Return the cluster ids recorded by `prepare_restore`, or an empty list if the record is unreadable."""
         try:
             return unseal_json_as(_PreparedRestores, self._prepared_path.read_bytes()).cluster_ids
         except (OSError, MalformedObject, ValueError):
             return []
 
     def remove_restore_files(self) -> None:
-        """Remove the downloads and the prepared cluster ids durably. Call this before the node takes part in a cluster.
+        """Durably delete the downloads and the prepared cluster ids. Call this before the node takes part in a cluster.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -279,7 +288,7 @@ class DataDirectory:
             sync_directory(self.path)
 
     def finish_initialization(self) -> None:
-        """Record that the node is complete, after its identity was written.
+        """Remove the "unfinished" marker. For a new node, call this after writing its identity.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -291,14 +300,14 @@ class DataDirectory:
             raise reasons.build_disk_error("fsync", self.path, error) from error
 
     def list_checkpoint_epochs(self) -> list[int]:
-        """Return the epochs of all checkpoints in the directory, ascending."""
+        """Return the lease epochs for which a checkpoint exists, in ascending order."""
         try:
             return sorted(int(entry.name) for entry in self.checkpoints.iterdir() if entry.name.isdigit())
         except FileNotFoundError:
             return []
 
     def list_checkpoint_directories(self) -> list[Path]:
-        """Return the checkpoints that share tables with the store: those for backups, and those for other nodes."""
+        """Return the checkpoints for backups and outgoing state transfers. They share table files with the store."""
         return [path for parent in (self.checkpoints, self.outgoing_checkpoints) for path in parent.glob("[0-9a-f]*")]
 
     def remove_checkpoint(self, epoch: int) -> None:
@@ -316,12 +325,14 @@ class DataDirectory:
         except MalformedObject:
             # A checkpoint without a log position is useless. The backup will take another one.
             return None
-        return (path, position) if position is not None and path.is_dir() and position.epoch == epoch else None
+        if position is None or not path.is_dir() or position.epoch != epoch:
+            return None
+        return path, position
 
     def read_log_position(self) -> node_pb2.CheckpointPosition | None:
-        """Return the log position of the latest checkpoint, or None if there is none since the machine was started.
+        """Return the log position of the latest checkpoint, or None if none was taken since the machine booted.
 
-        Neither the checkpoint nor this file is synced, so a power failure may have destroyed them.
+        Neither the checkpoint nor this file is synced, so they cannot be trusted after a possible power failure.
 
         Raises:
             MalformedObject: the file is damaged.
@@ -330,7 +341,10 @@ class DataDirectory:
             content = self._log_position_path.read_bytes()
         except OSError:
             return None
-        if not content or (document := unseal_json(content)).pop("boot", "") != _read_boot_id():
+        if not content:
+            return None
+        document = unseal_json(content)
+        if document.pop("boot", "") != _read_boot_id():
             return None
         try:
             return node_pb2.CheckpointPosition(**document)
@@ -338,7 +352,7 @@ class DataDirectory:
             raise MalformedObject(str(error)) from error
 
     def record_log_position(self, position: node_pb2.CheckpointPosition) -> None:
-        """Record the log position of the checkpoint that was just taken. May run on any thread.
+        """Record the log position of the checkpoint that was just taken. Safe to call from any thread.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -346,7 +360,7 @@ class DataDirectory:
         content = {field.name: getattr(position, field.name) for field in position.DESCRIPTOR.fields}
         temporary_path = self._log_position_path.with_name(self._log_position_path.name + ".part")
         try:
-            # An fsync would delay the commands that follow the checkpoint.
+            # Do not fsync, because that would delay the commands that follow the checkpoint.
             temporary_path.write_bytes(seal_json({**content, "boot": _read_boot_id()}))
             temporary_path.replace(self._log_position_path)
         except OSError as error:
@@ -358,7 +372,7 @@ class _PreparedRestores(msgspec.Struct, frozen=True):
 
 
 def _read_boot_id() -> str:
-    """Return an id that changes when the machine is started, or "" if the system has none."""
+    """Return an id that changes on every boot, or "" if the system does not provide one."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -367,13 +381,15 @@ def _read_boot_id() -> str:
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """The identity of a node.
+    """The contents of `identity.json`: which node this is, and which cluster it belongs to.
 
-    `members` has the addresses by node id, including this node, from the time when the node was created. They are used
-    until the replicated membership is known. `configured` has the members that the configuration named when it was last
-    applied; empty if it never named any. `removed` is permanent.
-
-    `cluster_id` is empty until the initial members have agreed on it. `restored_by` is as in `NodeStatus`.
+    Attributes:
+        cluster_id: empty until the initial members have agreed on it.
+        members: the addresses of all members, including this node, at the time the node was created. They are used
+            until the replicated membership is known.
+        configured: the `members` setting as it was last applied. Empty if it was never set.
+        removed: the node was permanently removed from its cluster.
+        restored_by: see the field with the same name in `NodeStatus`.
     """
 
     node_id: int
@@ -389,8 +405,15 @@ class NodeIdentity:
     def from_lineage(
         cls, node_id: int, lineage: Lineage, members: Mapping[int, str], configured: Mapping[int, str] | None = None
     ) -> NodeIdentity:
-        """Return the identity of a new node of a cluster."""
-        return cls(node_id, lineage.cluster_id, members, configured or {}, False, lineage.name, lineage.ancestors)
+        """Return the identity for a new node in the cluster that `lineage` describes."""
+        return cls(
+            node_id=node_id,
+            cluster_id=lineage.cluster_id,
+            members=members,
+            configured=configured or {},
+            cluster_name=lineage.name,
+            ancestors=lineage.ancestors,
+        )
 
     @property
     def lineage(self) -> Lineage:
@@ -399,7 +422,7 @@ class NodeIdentity:
 
 
 def read_identity(directory: Path) -> NodeIdentity | None:
-    """Return the identity in a data directory, or None if the directory holds no complete node.
+    """Read and validate the identity in a data directory. Return None if there is no identity file.
 
     Raises:
         DamagedStore: the file exists but is malformed.
@@ -418,9 +441,11 @@ def read_identity(directory: Path) -> NodeIdentity | None:
         identity = _parse_identity(path, document)
     except _MALFORMED_IDENTITY_ERRORS as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
-    awaits_id = identity.cluster_name and (directory / BOOTSTRAP_FILE).exists()
-    if identity.node_id not in identity.members or not (identity.cluster_id or awaits_id):
-        raise DamagedStore(path=path, detail="the cluster id is missing, or this node is missing in the members")
+
+    # The cluster id may be empty only while the initial members are still agreeing on it.
+    is_bootstrapping = identity.cluster_name and (directory / BOOTSTRAP_FILE).exists()
+    if identity.node_id not in identity.members or not (identity.cluster_id or is_bootstrapping):
+        raise DamagedStore(path=path, detail="the cluster id is missing, or this node is not in the member list")
     return identity
 
 
@@ -436,7 +461,7 @@ def require_identity(directory: Path) -> NodeIdentity:
     """Return the identity in a data directory.
 
     Raises:
-        FileUnusable: the directory holds no node.
+        FileUnusable: the directory does not contain a node.
         DamagedStore: the identity is malformed.
     """
     identity = read_identity(directory)
@@ -447,7 +472,7 @@ def require_identity(directory: Path) -> NodeIdentity:
 
 def _parse_identity(path: Path, document: Mapping[str, Any]) -> NodeIdentity:
     if document["format"] != _FORMAT:
-        raise DamagedStore(path=path, detail=f"format {document['format']} is not known to this version")
+        raise DamagedStore(path=path, detail=f"format {document['format']} is not supported by this version")
     members = parse_members("members", document["members"])
     node_id = parse_node_id("node_id", document["node_id"])
     cluster_id = str(document["cluster_id"])
@@ -486,8 +511,9 @@ def write_identity(directory: Path, identity: NodeIdentity) -> None:
 def _read_identity_file(path: Path) -> Any:
     data = path.read_bytes()
     document = json.loads(data)
-    # Format 1 has no checksum. In the others, it tells an older format from a flipped bit.
-    if not isinstance(document, dict) or document.get("format") != 1 or "checksum" in document:
+    # Format 1 has no checksum. For all others, verify it first, so that a flipped bit is not taken for an old format.
+    is_format_1 = isinstance(document, dict) and document.get("format") == 1 and "checksum" not in document
+    if not is_format_1:
         document = unseal_json(data)
     if document.get("format") in _OLDER_FORMATS:
         raise reasons.data_directory_too_old(path=path.parent)
@@ -495,14 +521,14 @@ def _read_identity_file(path: Path) -> Any:
 
 
 class BootstrapRecord(msgspec.Struct, frozen=True):
-    """The initial members that a node has answered, and the cluster ids that it has named to them."""
+    """The initial members that this node replied to during bootstrap, and the cluster ids that it sent them."""
 
     answered: frozenset[int]
     cluster_ids: tuple[str, ...] = ()
 
 
 def read_bootstrap_record(directory: Path) -> BootstrapRecord | None:
-    """Return what a node has answered to the other initial members, or None if it takes part in the cluster.
+    """Return the node's bootstrap record, or None if the node is not bootstrapping.
 
     Raises:
         DamagedStore, DiskFailed: the record cannot be read.
@@ -519,5 +545,5 @@ def read_bootstrap_record(directory: Path) -> BootstrapRecord | None:
 
 
 def write_bootstrap_record(directory: Path, record: BootstrapRecord) -> None:
-    """Record what a node has answered to the other initial members. Raises DiskFailed."""
+    """Durably write the node's bootstrap record. Raises DiskFailed."""
     write_durably(directory / BOOTSTRAP_FILE, seal_json(record))

@@ -1,7 +1,10 @@
-"""The level of the cluster, which says what may be in its log. It rises when all members support the next level.
+"""The cluster level, a feature version that determines which commands may appear in the Raft log.
 
-To add a kind of command, raise `LEVEL` and add the kind to `_COMMAND_LEVELS`. Only this module compares levels,
-so a new field or rule gets a function here. See docs/decisions/0068.
+During a rolling upgrade, nodes run different versions, and all of them must be able to apply every command. The level
+is therefore raised only when all members support the new level.
+
+To add a command type, increase `LEVEL` and add the type to `_COMMAND_LEVELS`. Only this module compares levels, so
+add a function here for each new field or rule that depends on the level. See docs/decisions/0068.
 """
 
 from __future__ import annotations
@@ -14,22 +17,22 @@ from quiesce.v1.node_pb2 import ClusterLevel
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
 LEVEL = 4
-# The level of a new or restored store. It does not follow `LEVEL`, because initial members may have different versions.
+# The level of a new or restored store. It does not follow `LEVEL`, because initial members may run different versions.
 FIRST_LEVEL = 4
-# The kinds of commands that need more than the first level.
+# The command types that require a level above `FIRST_LEVEL`.
 _COMMAND_LEVELS: dict[str, int] = {}
 
 
 def compute_next_level(
     current: ClusterLevel, member_ids: Collection[int], supported_levels: Mapping[int, int]
 ) -> int | None:
-    """Return the level to which the cluster should rise, or None if it stays.
+    """Return the level that the cluster should be raised to, or None if it must stay at its current level.
 
     Args:
-        current: the level that it has.
+        current: the current level, which an operator may have put on hold.
         member_ids: the ids of all members, including learners.
-        supported_levels: the highest level that each connected member supports. A member that is missing may come back
-            with the previous version.
+        supported_levels: the highest level that each connected member supports. A disconnected member blocks the
+            upgrade, because it might come back with an older version.
     """
     if current.held or not member_ids or not supported_levels.keys() >= set(member_ids):
         return None
@@ -43,7 +46,7 @@ def get_required_level(command: Command) -> int:
 
 
 def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:
-    """Set the level of a command, and check that the cluster has it. `raise_level` needs the level that it sets.
+    """Set a command's required level, and check that the cluster has reached it. `raise_level` itself is exempt.
 
     Raises:
         LevelTooLow: an older member may be unable to apply the command.
@@ -54,45 +57,47 @@ def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:
 
 
 def describe_unsupported_level(command: Command) -> str | None:
-    """Return why this version cannot apply a command of the log because of its level, or None."""
+    """Return an explanation if a command's level is too high for this version, or None if it is supported."""
     if command.level <= LEVEL:
         return None
-    return f"a command has level {command.level}, and this version knows levels up to {LEVEL}"
+    return f"a command requires level {command.level}, but this version only supports levels up to {LEVEL}"
 
 
 def check_level_supported(cluster_level: ClusterLevel) -> None:
     """Check that this version can be a member of a cluster.
 
     Raises:
-        NodeBelowLevel: the level of the cluster is higher than this version supports.
+        NodeBelowLevel: the cluster level is higher than this version supports.
     """
     if cluster_level.level > LEVEL:
         raise reasons.node_below_level(supported=LEVEL, level=cluster_level.level, version=cluster_level.version)
 
 
 def apply_level_raise(current: ClusterLevel, target: ClusterLevel) -> ClusterLevel:
-    """Return the level after the command `raise_level`. It changes nothing if an operator was faster."""
+    """Return the level after a `raise_level` command. It has no effect if the level was put on hold in the meantime."""
     if current.held or target.level <= current.level:
         return current
     return ClusterLevel(level=target.level, version=target.version)
 
 
 def explain_blocked_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Collection[int]) -> str:
-    """Return why the level of the cluster does not rise, or an empty text if nothing prevents it."""
+    """Explain why the cluster level cannot be raised. Return an empty string if nothing prevents it."""
     if level.held:
-        return f"The cluster is held at level {level.level}. To let the level rise: quiesce nodes level --rise"
+        return f"The cluster is held at level {level.level}. To release the hold, run: quiesce nodes level --rise"
     highest = max(supported_levels.values(), default=0)
     missing = [str(node) for node in member_ids if supported_levels.get(node, 0) < highest]
     if level.level >= highest or not missing:
         return ""
     return (
-        f"The cluster has level {level.level}. It rises to {highest} when all nodes run a version that supports this. "
-        f"Missing: {', '.join(missing)}."
+        f"The cluster is at level {level.level}. It will be raised to {highest} once all nodes run a version that "
+        f"supports that level. Waiting for nodes: {', '.join(missing)}."
     )
 
 
 def describe_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Collection[int]) -> str:
-    """Return the level of the cluster for an operator, and whether it rises."""
-    next_level = compute_next_level(level, member_ids, supported_levels)
-    rises = f", and rises to {next_level} now" if next_level else ""
-    return explain_blocked_level(level, supported_levels, member_ids) or f"The cluster has level {level.level}{rises}."
+    """Describe the cluster level for an operator, including any pending or blocked upgrade."""
+    if explanation := explain_blocked_level(level, supported_levels, member_ids):
+        return explanation
+    if next_level := compute_next_level(level, member_ids, supported_levels):
+        return f"The cluster is at level {level.level}, and is being raised to {next_level}."
+    return f"The cluster is at level {level.level}."

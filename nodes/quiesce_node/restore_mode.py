@@ -1,7 +1,8 @@
-"""A node that was started empty and waits for a snapshot.
+"""Restore mode, in which a node without data waits for `quiesce restore` instead of forming an empty cluster.
 
-It serves PrepareRestore, Restore and GetStatus. All other calls get a typed error. After the restore it starts as a
-member of the new cluster. If the restore fails or the node dies, the node waits again, and still has its downloads.
+The node serves only PrepareRestore, Restore and GetStatus, and rejects all other calls with a typed error. Restore
+runs `offline.restore.restore_node` in a thread. When it succeeds, the daemon continues as a member of the new cluster.
+If the restore fails or the node crashes, the node waits again, and keeps its downloads for the next attempt.
 """
 
 # ruff: noqa: N802
@@ -38,7 +39,7 @@ from quiesce_node.membership.replacement import wait_for_successor
 from quiesce_node.serving.calls import start_rejecting_server
 
 _REPORT_INTERVAL_S = 0.2
-# Loads a snapshot into the data directory. It calls `progress`, which raises an error to stop the load.
+# Loads a snapshot into the data directory. The last argument is a progress callback, which raises an error to cancel.
 LoadSnapshot = Callable[[NodeIdentity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
 # Time for the last message of the stream to reach the caller.
 _GRACE_S = 2.0
@@ -47,11 +48,13 @@ _log = structlog.get_logger("restore")
 
 
 async def needs_restore(config: NodeConfig, data: DataDirectory) -> bool:
-    """Return whether a node without data must wait for a restore, instead of founding an empty cluster.
+    """Return whether a node without data must wait for a restore instead of bootstrapping an empty cluster.
+
+    It waits if `await_restore` is set, or if the configured repository contains snapshots of its cluster.
 
     Raises:
-        DirectoryLost: the cluster still runs, so only this node has lost its data.
-        The errors of `open_repository`: it is not known whether the cluster has snapshots.
+        DirectoryLost: the cluster is still running, so only this node has lost its data.
+        QuiesceError: the repository cannot be opened, so it is unknown whether snapshots exist.
     """
     if not config.repository:
         return config.await_restore
@@ -59,8 +62,8 @@ async def needs_restore(config: NodeConfig, data: DataDirectory) -> bool:
         if not await asyncio.to_thread(_has_cluster_snapshots, config.repository, config.cluster_name):
             return False
         _log.warning(
-            "the repository has snapshots of this cluster, so no empty cluster starts. If all nodes have lost their "
-            "data, run `quiesce restore --at end`. For an empty cluster, choose another cluster_name or repository",
+            "not starting an empty cluster, because the repository has snapshots of this cluster. If all nodes lost "
+            "their data, run `quiesce restore --at end`. To start empty, choose another cluster_name or repository",
             cluster_name=config.cluster_name,
             repository=config.repository,
         )
@@ -69,7 +72,7 @@ async def needs_restore(config: NodeConfig, data: DataDirectory) -> bool:
 
 
 def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
-    """Return whether a repository has a snapshot that is, or may be, of a cluster with this name."""
+    """Return whether a repository contains a snapshot of this cluster, or a damaged manifest that might be one."""
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.storage.protection import needs_encryption
 
@@ -78,7 +81,7 @@ def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
     except RepositoryMissing:
         if needs_encryption(parse_repository_address(address)):
             raise
-        # The first backup creates a plain repository.
+        # An unencrypted repository is created by the first backup, so it need not exist yet.
         return False
     damages: list[DamagedObject] = []
     manifests = repository.iter_manifests_newest_first(damages.append)
@@ -86,9 +89,9 @@ def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
 
 
 async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collection[str]) -> None:
-    """Raise DirectoryLost if another configured member takes part in a cluster with the configured name.
+    """Raise DirectoryLost if another configured member is running in a cluster with the configured name.
 
-    A cluster for which this node was prepared does not count: the node has only not finished its restore.
+    Clusters in `prepared_cluster_ids` are ignored, because this node simply has not finished its restore into them.
     """
     addresses = [to_client_address(address) for node_id, address in config.members.items() if node_id != config.node_id]
     if not addresses:
@@ -108,16 +111,19 @@ async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collec
 async def serve_until_restored(
     config: NodeConfig, data: DataDirectory, server: RpcServer, stop: asyncio.Event
 ) -> NodeIdentity | None:
-    """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first.
+    """Serve restore calls until a restore succeeds, and then stop the server.
+
+    Return the node's new identity, or None if the daemon is stopped first.
 
     Raises:
-        NodeRemoved: the cluster runs after all, and an operator has replaced this node.
+        NodeRemoved: the cluster turned out to be running, and an operator replaced this node.
     """
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
+
     stopped = asyncio.ensure_future(stop.wait())
     replaced = asyncio.ensure_future(wait_for_successor(config, may_restore=False))
     stop_conditions: list[asyncio.Future[Any]] = [stopped, replaced, service.restored]
@@ -127,17 +133,19 @@ async def serve_until_restored(
     replaced.cancel()
     await asyncio.wait([replaced])
     await server.stop(_GRACE_S)
+
     if successor is not None:
         raise reasons.node_removed(node_id=config.node_id, cluster_id=successor.cluster_id)
     if not service.restored.done():
         return None
-    # The stored identity also has what comes from the snapshot: the ancestors, and perhaps the name.
+    # Read the identity from disk, because the restore added the ancestors and possibly the cluster name.
     identity = require_identity(data.path)
     _log.info("restored", cluster_id=identity.cluster_id, members=format_members(identity.members))
     return identity
 
 
 def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
+    """Return the blocking function that executes a restore request in this node's data directory."""
     from quiesce_core.base.store_timeouts import RetryLimit
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.storage.protection import Protection
@@ -149,12 +157,16 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
         request: node_pb2.RestoreNodeRequest,
         on_progress: Callable[[node_pb2.RestoreProgress], None],
     ) -> object:
-        # With other members in its configuration, the node could not start after the restore.
+        """Open the requested repository and restore the node. Downloads are cached, except during a drill."""
+        # Fail early if the configured members conflict with the request, because the restored node could not start.
         resolve_initial_members(identity, config.members)
+
+        # The request is saved in the node's identity, without the repository details.
         restored_by = node_pb2.RestoreNodeRequest()
         restored_by.CopyFrom(request)
         restored_by.ClearField("repository")
         restored_by.ClearField("protection")
+
         expected = Protection.from_message(request.protection)
         repository = open_repository(request.repository, expected=expected, retry_limit=RetryLimit.JOB)
         with contextlib.closing(DownloadCache(data.downloads)) as downloads:
@@ -180,11 +192,11 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
 
 
 class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRestoreServicer):
-    """Loads one snapshot at a time. `restored` is set when a snapshot is completely on the disk.
+    """The gRPC service in restore mode. It runs one restore at a time, and resolves `restored` when one succeeds.
 
     Args:
-        load: loads a snapshot; runs in a thread.
-        authorizer: of the node's server; None: it has no certificates.
+        load: loads a snapshot. It is called in a thread.
+        authorizer: the server's authorizer, or None if the node has no certificates.
     """
 
     def __init__(self, config: NodeConfig, load: LoadSnapshot, authorizer: Authorizer | None) -> None:
@@ -198,9 +210,9 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         self._attempt: _Attempt | None = None
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
-        """Return a status that says that the node waits for a snapshot. `quiesce restore` reads its members."""
+        """Report that the node is waiting for a restore. `quiesce restore` takes the member list from this status."""
         state = node_pb2.SERVING_STATE_AWAITING_RESTORE
-        change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="started to be restored")
+        change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="waiting for a restore")
         return node_pb2.NodeStatus(
             node_id=self._node_id,
             cluster_name=self._config.cluster_name,
@@ -223,22 +235,27 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         if not request.cluster_id:
             raise InvalidRequest(detail="the cluster id is missing")
         self._refuse_second_restore()
-        # Not in a thread, so that no load can begin meanwhile. The node has no other work that this would delay.
+        # Block the event loop on purpose, so that no load can start in the meantime. The node has no other work.
         self._data.prepare_restore(request.cluster_id)
         return node_restore_pb2.PrepareRestoreResponse()
 
     async def Restore(
         self, request: node_pb2.RestoreNodeRequest, _context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
-        """Load a snapshot. After the last message, `done`, the node starts as a member of the new cluster."""
+        """Load a snapshot in a thread, and stream its progress, including any wait for the repository.
+
+        Cancelling the call cancels the load. The last message has `done` set, after which the node starts as a member
+        of the new cluster.
+        """
         from quiesce_core.repository.storage.link import get_link
 
         identity = parse_restore_identity(self._node_id, request)
         link = get_link(strip_profile(request.repository))
         if self._config.staging and request.with_users:
-            raise InvalidRequest(detail=f"node {self._node_id} has the setting `staging`, so it loads no users")
+            raise InvalidRequest(detail=f"users cannot be restored, because `staging` is set on node {self._node_id}")
         self._refuse_second_restore()
-        attempt = _Attempt(partial(self._load, identity, request), self._attempt)
+
+        attempt = _Attempt(partial(self._load, identity, request), previous=self._attempt)
         attempt.task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
         self._attempt = attempt
         try:
@@ -248,6 +265,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
                     report.repository_wait.CopyFrom(wait.to_message())
                 yield report
                 await asyncio.wait([attempt.task], timeout=_REPORT_INTERVAL_S)
+            # Raise the load's error, if it failed.
             attempt.task.result()
             yield attempt.build_report(self._node_id)
         finally:
@@ -275,13 +293,13 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
 
 
 class RestoreCancelled(Exception):
-    """The caller of Restore has gone. Raised in the loading thread."""
+    """Raised in the loading thread when the client has cancelled the Restore call or disconnected."""
 
 
 class _Attempt:
-    """One load, in a thread. It begins when the thread of the `previous` attempt has ended.
+    """One restore attempt, which runs in a thread once the `previous` attempt's thread has exited.
 
-    That thread notices its cancellation only when its next download arrives, which may take minutes on a slow link.
+    A cancelled thread stops only when its current download completes, which can take minutes on a slow link.
     """
 
     def __init__(
@@ -293,17 +311,17 @@ class _Attempt:
         self.task = asyncio.ensure_future(self._run(load))
 
     def cancel(self) -> None:
-        """Stop the load at its next report of progress."""
+        """Stop the load at its next progress report."""
         self._cancelled.set()
 
     def may_succeed(self) -> bool:
-        """Return whether the load has succeeded, or still can. After its last report, it cannot be cancelled."""
+        """Return whether the load succeeded or still might. It cannot be cancelled after its last progress report."""
         if self.task.done():
             return not self.task.cancelled() and self.task.exception() is None
         return not self._cancelled.is_set() or self._latest.done
 
     def build_report(self, node_id: int) -> node_pb2.RestoreProgress:
-        """Return the present progress. It is `done` only when the node is complete on the disk."""
+        """Return the current progress. `done` is set only after the node has been completely written to disk."""
         report = node_pb2.RestoreProgress()
         report.CopyFrom(self._latest)
         report.node_id = node_id
@@ -314,36 +332,40 @@ class _Attempt:
         if self._previous is not None:
             await asyncio.wait([self._previous.task])
             self._previous = None
+        # This raises RestoreCancelled if the attempt was cancelled while it was waiting.
         self._record_progress(self._latest)
         await asyncio.to_thread(load, self._record_progress)
 
     def _record_progress(self, progress: node_pb2.RestoreProgress) -> None:
-        # `may_succeed` relies on this order.
+        # Store the progress before checking for cancellation, because `may_succeed` relies on this order.
         self._latest = progress
         if self._cancelled.is_set():
             raise RestoreCancelled
 
 
 def parse_restore_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> NodeIdentity:
-    """Return the identity that this node will have.
+    """Validate a restore request, and return the identity that this node will have in the new cluster.
 
     Raises:
-        InvalidRequest: a part is missing or malformed, or this node is not among the members.
-        UnsupportedAddress: the address of the repository is a relative path.
+        InvalidRequest: a field is missing or malformed, or this node is not among the members.
+        UnsupportedAddress: the repository address is a relative path.
     """
     if not request.repository or not request.snapshot_id or not request.cluster_id:
         raise InvalidRequest(detail="the repository, the snapshot id or the cluster id is missing")
     resolve_shared_repository(request.repository)
     if request.snapshot_id == LATEST:
         # Each node would resolve `latest` itself, and two nodes could find different snapshots.
-        raise InvalidRequest(detail="`latest` is not the id of a snapshot; the coordinator looks it up")
+        raise InvalidRequest(detail="`latest` is not accepted here. Specify a snapshot id")
+
     try:
         members = {member.node_id: parse_node_address("members", member.address) for member in request.members}
     except InvalidConfiguration as error:
         raise InvalidRequest(detail=error.fields["detail"]) from error
     if node_id not in members:
-        member_ids = ", ".join(map(str, sorted(members))) or "empty"
-        raise InvalidRequest(detail=f"node {node_id} is not among the members, {member_ids}")
-    if len(members) != len(request.members) or len(set(members.values())) != len(members) or 0 in members:
+        member_ids = ", ".join(map(str, sorted(members))) or "none"
+        raise InvalidRequest(detail=f"node {node_id} is not among the members ({member_ids})")
+    has_duplicate_id = len(members) != len(request.members)
+    has_duplicate_address = len(set(members.values())) != len(members)
+    if has_duplicate_id or has_duplicate_address or 0 in members:
         raise InvalidRequest(detail="two members have the same id or address, or one has no id")
     return NodeIdentity(node_id, request.cluster_id, members)

@@ -1,4 +1,4 @@
-"""What all scenario tests share."""
+"""Fixtures shared by all end-to-end tests."""
 
 from __future__ import annotations
 

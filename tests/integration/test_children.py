@@ -155,7 +155,7 @@ async def test_files_in_the_current_directory_hide_no_package(tmp_path: Path, mo
     assert await collect_reports("") == []
 
 
-async def test_silent_child_gets_few_orders_and_a_dead_one_none() -> None:
+async def test_orders_are_bounded_for_hung_child_and_refused_after_exit() -> None:
     async with run_child(CODE, "import time; parent.report(''); time.sleep(600)", silence_s=0.1) as child:
         await anext(child)
         assert child.send_order(0)

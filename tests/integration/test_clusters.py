@@ -56,7 +56,7 @@ def check_writes(client: Client) -> None:
 
 
 def check_index_build(client: Client) -> None:
-    """So many records need several steps of the build, and several messages of a scan."""
+    """Use enough records to require several build steps and several scan messages."""
     shop = client.database("shop")
     shop.write([create({"number": number}, class_name="V") for number in range(5_000)])
     for statement in ("CREATE PROPERTY V.number INTEGER", "CREATE INDEX V.number UNIQUE"):

@@ -109,7 +109,7 @@ def test_units_may_write_to_configured_directories(project_root: Path) -> None:
         assert len(lines) == len(set(lines))
         of_service = {key: value for section, key, value in lines if section == "Service"}
         assert of_service["ProtectSystem"] == "strict"
-        # A missing repository must not keep a daemon from its start.
+        # A missing repository must not prevent a daemon from starting.
         assert of_service["ReadWritePaths"] == f"-{repository}"
         if daemon == "node":
             assert config.data.is_relative_to(f"/var/lib/{of_service['StateDirectory']}")
@@ -156,7 +156,7 @@ def coordinator_of(compose: dict[str, Any], name: str) -> CoordinatorConfig:
 
 
 def volumes(service: dict[str, Any]) -> dict[str, str]:
-    """Return the volume at each place."""
+    """Map each mount point to its volume name."""
     return {place: name for name, place in (text.split(":")[:2] for text in service["volumes"])}
 
 
@@ -245,7 +245,7 @@ def test_policy_creation_is_idempotent(compose: dict[str, Any], tmp_path: Path, 
     assert (
         parse_arguments(group.commands["show"], shlex.split(otherwise)[3:], environment(service))["name"] == "nightly"
     )
-    # The shell's part, with a `quiesce` that ends as the real one would.
+    # Run the script with a fake `quiesce` that returns the real exit codes.
     quiesce = tmp_path / "quiesce"
     for created, shown, wanted in ((0, 3, 0), (4, 0, 0), (5, 5, 5)):
         quiesce.write_text(
@@ -268,7 +268,7 @@ def test_compose_publishes_no_ports_and_uses_least_privilege(compose: dict[str, 
     text = (project_root / "deploy" / "Containerfile").read_text()
     users = [line.split()[1] for line in text.splitlines() if line.startswith("USER ")]
     assert users == ["10001:10001"]
-    # After the last stage began: it is the image's.
+    # USER must be in the last stage to apply to the final image.
     assert text.rindex("USER ") > text.rindex("FROM ")
 
 

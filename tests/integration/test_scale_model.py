@@ -70,7 +70,7 @@ def test_later_check_reads_no_header_again(store: CountingStore) -> None:
     assert store.requests["GET"] == 2
 
 
-def test_each_group_of_long_archive_gets_its_turn(store: CountingStore) -> None:
+def test_every_group_of_long_archive_is_eventually_relisted(store: CountingStore) -> None:
     number = (_GROUP_COUNT - 1) * archive_format.GROUP_FILES
     store.delete(get_file_name(number))
     assert [find_lost_files(store) for _ in range(5)][3:] == [[number], [number]]
@@ -84,7 +84,7 @@ def test_first_loss_makes_check_list_all_groups(store: CountingStore, first_grou
     assert find_lost_files(store) == numbers
 
 
-def test_damage_note_and_lost_group_show_at_once(store: CountingStore) -> None:
+def test_damage_marker_and_lost_group_are_detected_immediately(store: CountingStore) -> None:
     damaged_number = (_GROUP_COUNT - 5) * archive_format.GROUP_FILES
     assert find_lost_files(store, (get_file_name(damaged_number),)) == [damaged_number]
     numbers = list(archive_format.list_group_numbers(_GROUP_COUNT - 1))

@@ -83,7 +83,7 @@ def test_seed_is_deterministic_across_hash_seeds(project_root):
         assert trace(seed, 2, project_root) == first
 
 
-# --- the disk: what it may lose is what the rest relies on
+# --- the simulated disk, whose model of data loss the simulation relies on
 
 
 def disk(seed: int = 0) -> SimulatedDisk:

@@ -43,7 +43,7 @@ SPACE_METHODS = {"strip", "lstrip", "rstrip", "split", "rsplit"}
 EXEMPT = {
     "client/quiesce/unicode.py": "only for ASCII",
     "client/quiesce/errors/base.py": "only for the names and docstrings of its classes",
-    "client/quiesce/reasons/declaration.py": "only for the names of rows",
+    "client/quiesce/reasons/declaration.py": "only for the names of errors",
     "client/quiesce/text.py": "apply only formats numbers and times with it",
     "client/quiesce/audit.py": "apply only hashes entries with it",
     "core/quiesce_core/base/event_log.py": "only for log messages, which are not replicated",

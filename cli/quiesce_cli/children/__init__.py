@@ -1,5 +1,6 @@
-"""The children of a coordinator that do the work of a command: a drill's node and its check, an import, an export.
+"""Entry points of the coordinator's child processes for restore drills, imports and exports.
 
-They are here because `quiesce_coordinator` may import neither `quiesce_node` nor the commands. It names each in a
-`ChildProgram`. They send typed reports, and print nothing.
+They live in this package because they reuse `quiesce_node` and the CLI commands, which `quiesce_coordinator` must
+not import. The coordinator references each entry point by name in a `ChildProgram`. A child sends typed reports to
+its parent and prints nothing.
 """

@@ -1,4 +1,4 @@
-"""The node of a restore drill, and the check of its files."""
+"""The child processes of a restore drill: one runs the restored node, and one checks its data directory."""
 
 from __future__ import annotations
 
@@ -17,19 +17,24 @@ def run_drill_node(task: list[str], _parent: Parent[object]) -> None:
 
 
 def check_drill_node(task: Path, parent: Parent[DrillCheckReport]) -> None:
-    """Check the data directory `task` as `quiesce nodes check --extent` does."""
+    """Check the data directory `task` like `quiesce nodes check --extent`, and report to the coordinator.
+
+    Progress is reported periodically. The last report carries the result: the content id, the record and link
+    counts, and the first problem found.
+    """
     done = 0
 
     def report_progress(entries: int, total: int | None) -> None:
         nonlocal done
         done += entries
         if parent.is_progress_due():
-            # RocksDB's estimate may be too low.
+            # The total is RocksDB's estimate, and may be too low.
             parent.report(DrillCheckReport(done, max(total or 0, done)))
 
     data = DataDirectory(task.absolute())
     data.lock()
     check = check_data_directory(data, deep=True, progress=report_progress, extent=True)
+
     databases = check.extent.databases if check.extent else ()
     result = DrillCheckResult(
         content_id=check.extent.content_id if check.extent else "",

@@ -1,4 +1,7 @@
-"""An import or an export for the caller of a coordinator. The reports are the responses of the call."""
+"""The child processes that import and export OrientDB files for the coordinator's gRPC service.
+
+They run the same code as the CLI commands. Their reports are the response messages of the gRPC call.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from quiesce_core.daemon.child_protocol import Parent
 
 
 def import_file(task: ImportTask, parent: Parent[ImportResponse]) -> None:
-    """Import the received file. SIGTERM removes an unfinished import."""
+    """Import the uploaded file. On SIGTERM, the partially imported data is removed."""
     header = task.header
     output = _ResponseOutput(parent, ImportResponse)
     with _rename_file_in_errors(header.file_name or "the file"):
@@ -37,7 +40,7 @@ def export_file(task: ExportTask, parent: Parent[ExportResponse]) -> None:
 
 @contextmanager
 def _rename_file_in_errors(name: str) -> Iterator[None]:
-    """The path in the spool means nothing to the caller."""
+    """Replace the file path in errors with `name`, because the spool path means nothing to the remote caller."""
     try:
         yield
     except QuiesceError as error:
@@ -47,7 +50,7 @@ def _rename_file_in_errors(name: str) -> Iterator[None]:
 
 
 class _ResponseOutput(Output):
-    """Reports what the command would print as JSON."""
+    """Sends a command's JSON output to the parent as response messages, instead of printing it."""
 
     def __init__(self, parent: Parent[Any], response_type: type[ImportResponse | ExportResponse]) -> None:
         super().__init__(output_format="json")
@@ -55,12 +58,11 @@ class _ResponseOutput(Output):
         self._response_type = response_type
 
     def print_message(self, text: str, **details: object) -> None:
-        self._parent.report(
-            self._response_type(message=FileNotice(text=text, facts=msgspec.json.encode(to_json_form(details))))
-        )
+        notice = FileNotice(text=text, facts=msgspec.json.encode(to_json_form(details)))
+        self._parent.report(self._response_type(message=notice))
 
     def print_result(self, result: object, text: str, /, **extra: object) -> None:  # noqa: ARG002
-        # The result lists the records that an import has skipped, so it may not fit into one message.
+        # The result lists the records that an import skipped, so it may not fit into one message.
         report = msgspec.json.encode(to_json_form(result) | extra)
         for offset in range(0, len(report), CHUNK_BYTES):
             self._parent.report(self._response_type(report=report[offset : offset + CHUNK_BYTES]))

@@ -1,4 +1,4 @@
-"""The datasets of a Parquet export: a directory for each class, and a column for each property."""
+"""Plans the layout of a Parquet export: one dataset (a directory of files) per class, and one column per property."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ RID_COLUMN = "_rid"
 VERSION_COLUMN = "_version"
 CLASS_COLUMN = "_class"
 JSON_COLUMN = "_json"
-# It has a dash, so no class gets this name.
+# The dash ensures that this name cannot collide with the directory of a class.
 _CLASSLESS_DIRECTORY = "no-class"
-# Engines skip names that begin with `_` or `.`, read `a=b` as a partition, and expand `*`, `[` and `{`.
+# Query engines skip names that begin with `_` or `.`, read `a=b` as a partition, and expand `*`, `[` and `{`.
 _PLAIN_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")
 _VALUE_TYPES = frozenset((
     "BOOLEAN", "BYTE", "SHORT", "INTEGER", "LONG", "FLOAT", "DOUBLE", "DECIMAL", "DATE", "DATETIME", "STRING", "BINARY",
@@ -43,15 +43,15 @@ class PropertyColumn(NamedTuple):
     property_name: str
     property_type: str
     collection: CollectionKind
-    # The type of the value, or of the items of a collection: a type of OrientDB, or `JSON`.
+    # The type of the value, or of a collection's items: an OrientDB type, or `JSON`.
     value_type: str
 
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """The records of one class, without those of its sub-classes."""
+    """The records of one class, excluding its subclasses."""
 
-    # None: the records of all record clusters that belong to no class.
+    # None for the dataset of all record clusters that belong to no class.
     class_name: str | None
     directory: str
     cluster_ids: tuple[int, ...]
@@ -60,23 +60,27 @@ class Dataset:
 def select_datasets(
     schema: Schema, include_classes: Collection[str] | None = None, exclude_classes: Collection[str] = ()
 ) -> list[Dataset]:
-    """Return a dataset for each selected class that has record clusters, and one if there are records without a class.
+    """Return the datasets to export: one for each selected class that has record clusters.
+
+    Without `include_classes`, all classes are selected, and any records without a class form one more dataset.
 
     Raises:
-        UnknownClass: a named class does not exist.
+        UnknownClass: an included or excluded class does not exist.
         DatabaseImporting: the database was being imported at the recovery point.
     """
     database = schema.definition
     if database.state == DATABASE_STATE_IMPORTING:
         raise reasons.database_importing(database=database.name)
-    included = include_classes and {schema.get_class(name).name for name in include_classes}
+
+    included = {schema.get_class(name).name for name in include_classes or ()}
     excluded = {schema.get_class(name).name for name in exclude_classes}
-    datasets = [
-        Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids))
-        for definition in database.classes
-        if definition.cluster_ids and (not included or definition.name in included) and definition.name not in excluded
-    ]
-    # No reader sees a record cluster that a merge is filling.
+    datasets = []
+    for definition in database.classes:
+        is_included = not included or definition.name in included
+        if definition.cluster_ids and is_included and definition.name not in excluded:
+            datasets.append(Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids)))
+
+    # A record cluster that a merging import is still filling is hidden from all readers.
     classless = [cluster for cluster in database.clusters if cluster.id not in schema.owners and not cluster.importing]
     if not included and any(cluster.records for cluster in classless):
         datasets.append(Dataset(None, _CLASSLESS_DIRECTORY, tuple(cluster.id for cluster in classless)))
@@ -84,29 +88,31 @@ def select_datasets(
 
 
 def _name_directory(class_name: str) -> str:
-    """Return a name that is safe everywhere. It depends on no other class, so it is the same in each export."""
+    """Return a portable directory name. It depends only on the class name, so it is the same in every export."""
     if _PLAIN_NAME.fullmatch(class_name):
         return class_name
     readable = "_".join(re.findall(r"[A-Za-z0-9]+", class_name))[:50] or "class"
-    return f"{readable}-{hashlib.sha256(class_name.encode()).hexdigest()[:16]}"
+    digest = hashlib.sha256(class_name.encode()).hexdigest()[:16]
+    return f"{readable}-{digest}"
 
 
 def plan_columns(schema: Schema, class_name: str | None) -> tuple[list[PropertyColumn], int]:
-    """Return the columns of a class, and the number of further properties, which stay in the JSON."""
+    """Return the columns of a class, and how many properties exceed the column limit and stay in the JSON column."""
     lineage = schema.list_class_and_superclasses(class_name or "")
-    ends = _EDGE_ENDS if any(to_upper_case(definition.name) == "E" for definition in lineage) else ()
+    is_edge_class = any(to_upper_case(definition.name) == "E" for definition in lineage)
+    ends = _EDGE_ENDS if is_edge_class else ()
     properties = {end: PropertyDefinition(name=end, type="LINK") for end in ends}
-    # Super-classes come first, so that an inherited property has the same column in its sub-classes.
+    # Superclasses come first, so that an inherited property has the same column in all subclasses.
     for definition in reversed(lineage):
-        properties |= {
-            declared.name: declared
-            for declared in definition.properties
-            # A key with `@` is no field.
-            if declared.name not in ends and not declared.name.startswith("@")
-        }
+        for declared in definition.properties:
+            # Keys that start with `@` are metadata, not fields.
+            if declared.name not in ends and not declared.name.startswith("@"):
+                properties[declared.name] = declared
+
     selected = list(properties.values())[:PARQUET_COLUMNS]
     names = _name_columns([declared.name for declared in selected])
-    return list(map(_plan_column, names, selected)), len(properties) - len(selected)
+    columns = list(map(_plan_column, names, selected))
+    return columns, len(properties) - len(selected)
 
 
 def _plan_column(name: str, declared: PropertyDefinition) -> PropertyColumn:
@@ -121,7 +127,10 @@ def _plan_column(name: str, declared: PropertyDefinition) -> PropertyColumn:
 
 
 def _name_columns(property_names: Collection[str]) -> Iterable[str]:
-    """Yield names that differ in more than case, because DuckDB and Spark ignore it."""
+    """Yield a unique column name for each property, with a suffix such as `_2` if its own name is taken.
+
+    Names are compared case-insensitively, as in DuckDB and Spark.
+    """
     used_names = {RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN}
     declared = set(map(_fold_case, property_names))
     for property_name in property_names:
@@ -135,5 +144,5 @@ def _name_columns(property_names: Collection[str]) -> Iterable[str]:
 
 
 def _fold_case(name: str) -> str:
-    # Java takes `ı` and `i` for equal, because their capitals are.
+    # Java treats `ı` and `i` as equal, because both have the same upper case.
     return name.upper().casefold()

@@ -1,7 +1,8 @@
 """Stores the files of a Parquet export in a directory or a bucket, so that an unfinished export never looks complete.
 
-A bucket cannot publish several objects at once, and most readers ignore a manifest: they read `*.parquet`. So each
-dataset has a marker with such a name while it is written. The marker is no Parquet file, and makes these readers fail.
+A bucket cannot publish several objects atomically, and most readers ignore a manifest and simply read `*.parquet`.
+So while a dataset is being written, its directory contains a marker, `INCOMPLETE-<export id>.parquet`, next to its
+data files ("parts"). The marker guards the parts: it is not valid Parquet, so these readers fail.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from quiesce_core.repository.storage.bucket import BucketStore
 
 MANIFEST = "_manifest.json"
-# Other programs use that name, too.
+# Other programs use the same file name, so Quiesce recognizes its own manifest by the first bytes.
 _MANIFEST_START = re.compile(rb'{\s*"format": \d+,\s*"database": ')
 _MANIFEST_START_BYTES = 64
 _MARKER_TEXT = b"This export is not complete. Quiesce is still writing it, or was interrupted.\n"
@@ -35,7 +36,10 @@ PARALLEL_REQUESTS = 16
 
 
 class _Directory:
-    """The methods of `BucketStore` that an export uses. Unlike in a repository, the umask decides who may read."""
+    """Implements the `BucketStore` methods that an export needs, for a local directory.
+
+    Unlike in a repository, file permissions follow the umask.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -58,7 +62,7 @@ class _Directory:
         if name == MANIFEST:
             write_user_file(path, data, replace=True)
             return
-        # No temporary file: a marker guards a file that was cut, and the next export finds it.
+        # No temporary file is needed: the marker guards a truncated file, and the next export deletes it.
         path.write_bytes(data)
         for synced in (path, path.parent, self._root):
             fsync(synced)
@@ -82,79 +86,86 @@ class _Directory:
 
 
 class ExportDestination:
-    """The place of one export. Call `begin`, then `store_part` for each file, then `publish`.
+    """The target directory or bucket of an export. Call `begin`, then `store_part` for each file, then `publish`.
 
-    `begin` may be called again, to start anew. All methods block, and raise FileUnusable if the storage fails.
+    Calling `begin` again restarts the export. All methods block, and raise FileUnusable if the storage fails.
 
     Raises:
-        FileExists: the place has an export, and `overwrite` is not set.
-        FileUnusable: the place has files that no export has written. They are never deleted.
+        FileExists: the location already contains an export, and `overwrite` is not set.
+        FileUnusable: the location contains files that are not part of an export. Such files are never deleted.
     """
 
     def __init__(self, location: Path | Bucket, *, overwrite: bool) -> None:
+        """Open the location, and check that an export may be written there. Nothing is modified yet."""
         self.location = location
         self._list_names: Callable[[], Iterable[str]]
         if isinstance(location, Path):
-            if os.path.isfile(location):  # noqa: PTH113 - `Path.is_file` raises an error without permission
+            if os.path.isfile(location):  # noqa: PTH113 - `Path.is_file` raises if permission is denied
                 raise FileUnusable(file=location, detail="it is a file, but a Parquet export is a directory of files")
             directory = _Directory(location)
             self._store: _Directory | BucketStore = directory
             self._list_names = directory.list_names
         elif location.bucket_time:
-            raise FileUnusable(file=location, detail="the past of a bucket cannot be written. Remove `bucket-time`")
+            raise FileUnusable(file=location, detail="past versions of a bucket are read-only. Remove `bucket-time`")
         else:
-            # Imported here, because the libraries for buckets take time to load.
+            # Imported here, because the object storage libraries are slow to load.
             from quiesce_core.repository.storage.bucket import BucketStore
 
             self._store = bucket = BucketStore(location)
             self._list_names = lambda: (info.name for info in bucket.list_objects(""))
+
         self._may_overwrite = overwrite
         self._export_id = ""
-        # What this export has stored, with its markers.
+        # The names of the Parquet files and marker files that this export has stored.
         self._names: set[str] = set()
+        # Called only for its checks, so that the export fails before the scan starts.
         self._list_older_export()
 
     def begin(self, directories: Collection[str]) -> None:
-        """Mark the datasets with these directories as incomplete, and delete an older export."""
+        """Mark these dataset directories as incomplete, and delete the previous export, if there is one."""
         older_names = self._list_older_export()
         self._may_overwrite = True
         self._export_id = secrets.token_hex(6)
         older_parts = older_names - {MANIFEST}
-        marked = {*directories, *(name.partition("/")[0] for name in older_parts)}
+        marked = {*directories, *map(_get_directory, older_parts)}
         self._names = set(map(self._name_marker, marked))
         with self._translate_errors():
             if MANIFEST in older_names:
                 self._store.delete(MANIFEST)
-            # Until all markers exist, a dataset without one is a whole dataset of the older export.
+            # Write the markers before deleting parts, so that a dataset without a marker is always intact.
             self._write_markers(older_parts)
             _run_parallel(self._store.delete, older_parts)
 
     def _write_markers(self, older_names: set[str]) -> None:
-        """Write all markers. On a full disk, the older parts that a marker already guards make space for them."""
-        # These come first. The marker of a new dataset would take the last free block, and guard nothing to delete.
-        guarding = {self._name_marker(name.partition("/")[0]) for name in older_names}
+        """Write all markers. If the disk is full, delete old parts that a marker already guards, and retry."""
+        # Mark the old datasets first. The marker of a new dataset could take the last free block without making
+        # any old part safe to delete.
+        older_dataset_markers = {self._name_marker(_get_directory(name)) for name in older_names}
         while True:
             try:
-                for names in (guarding, self._names - guarding):
+                for names in (older_dataset_markers, self._names - older_dataset_markers):
                     _run_parallel(lambda name: self._store.replace(name, _MARKER_TEXT), names)
             except OSError as error:
-                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                if not (is_full and (guarded_parts := self._list_guarded_parts() & older_names)):
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                guarded_parts = self._list_guarded_parts() & older_names
+                if not guarded_parts:
                     raise
                 _run_parallel(self._store.delete, guarded_parts)
             else:
                 return
 
     def _list_guarded_parts(self) -> set[str]:
+        """Return the parts whose directory contains a marker that makes readers fail."""
         names = set(self._list_names())
         markers = {name for name in names if "/INCOMPLETE-" in name}
-        # Spark ignores an empty file.
-        directories = {name.partition("/")[0] for name in markers if self._store.get_size(name)}
-        return {name for name in names - markers if name.partition("/")[0] in directories}
+        # An empty marker guards nothing, because Spark ignores empty files.
+        directories = {_get_directory(name) for name in markers if self._store.get_size(name)}
+        return {name for name in names - markers if _get_directory(name) in directories}
 
     def store_part(self, directory: str, number: int, content: bytes) -> str:
-        """Store a Parquet file of a dataset, and return its name below the location."""
-        # With the id in its name, a reader that has listed an older export never gets a file of this one.
+        """Store one Parquet file of a dataset, and return its path relative to the location."""
+        # The name includes the export id, so that a reader that listed an older export never reads a newer file.
         name = f"{directory}/part-{number:05}-{self._export_id}.parquet"
         with self._translate_errors():
             self._store.replace(name, content)
@@ -162,6 +173,7 @@ class ExportDestination:
             try:
                 self._store.get_size(self._name_marker(directory))
             except FileNotFoundError:
+                # Another process deleted our marker, for example a concurrent export.
                 self._store.delete(name)
                 raise self._build_conflict_error() from None
         return name
@@ -171,7 +183,7 @@ class ExportDestination:
         with self._translate_errors():
             if set(self._list_names()) != self._names:
                 raise self._build_conflict_error()
-            markers = {self._name_marker(name.partition("/")[0]) for name in self._names}
+            markers = {self._name_marker(_get_directory(name)) for name in self._names}
             _run_parallel(self._store.delete, markers)
             self._store.replace(MANIFEST, manifest)
 
@@ -179,11 +191,12 @@ class ExportDestination:
         return f"{directory}/INCOMPLETE-{self._export_id}.parquet"
 
     def _list_older_export(self) -> set[str]:
+        """Return the files of the export that is already at the location. Raise if they must not be deleted."""
         names = set()
         with self._translate_errors():
             for name in self._list_names():
                 if not self._is_export_file(name):
-                    detail = f"it holds `{name}`, which is not part of a Parquet export. Choose an empty place"
+                    detail = f"it contains `{name}`, which is not part of a Parquet export. Choose an empty location"
                     raise FileUnusable(file=self.location, detail=detail)
                 names.add(name)
         if names and not self._may_overwrite:
@@ -196,7 +209,7 @@ class ExportDestination:
         return bool(_EXPORT_FILE.fullmatch(name))
 
     def _build_conflict_error(self) -> FileUnusable:
-        detail = "another process has changed it during the export. Export again with --overwrite"
+        detail = "another process modified it during the export. Export again with --overwrite"
         return FileUnusable(file=self.location, detail=detail)
 
     @contextlib.contextmanager
@@ -209,8 +222,16 @@ class ExportDestination:
             raise FileUnusable(file=self.location, detail=error.fields["detail"]) from error
 
 
+def _get_directory(name: str) -> str:
+    """Return the dataset directory of a part or marker."""
+    return name.partition("/")[0]
+
+
 def _run_parallel(request: Callable[[str], None], names: Iterable[str]) -> None:
-    """Send a request for each name. A node ends a scan that waits too long, and a database may have many classes."""
+    """Call `request` for each name, in parallel.
+
+    Speed matters because a database may have many classes, and the node aborts a scan that stalls for too long.
+    """
     with ThreadPoolExecutor(PARALLEL_REQUESTS, thread_name_prefix="parquet") as pool:
         # After an error, `map` cancels the requests that have not begun.
         list(pool.map(request, names))

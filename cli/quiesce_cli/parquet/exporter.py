@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, time, tzinfo
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError
@@ -32,7 +32,7 @@ _CACHED_DAYS = 1 << 16
 
 @dataclass(slots=True)
 class DatasetReport:
-    """What an export has written for one class. docs/formats/parquet.md describes the fields."""
+    """The export result for one class. docs/formats/parquet.md describes the fields."""
 
     class_name: str | None
     directory: str
@@ -48,13 +48,13 @@ class DatasetReport:
 
 @dataclass(frozen=True, slots=True)
 class ParquetManifest:
-    """The result of an export, as its manifest has it."""
+    """The result of an export, which is stored as its manifest."""
 
     format: int
     database: str
     # The log index of the exported state.
     index: int
-    # The snapshot and the recovery point. None: the running cluster.
+    # The exported snapshot and recovery point, or None for an export of the running cluster.
     source: Mapping[str, Any] | None
     time_zone: str
     records: int
@@ -67,9 +67,7 @@ def require_pyarrow() -> None:
     try:
         importlib.import_module("pyarrow.parquet")
     except ImportError as error:
-        raise reasons.extra_missing(
-            what="An export to Parquet", package="pyarrow", extra="parquet", detail=error
-        ) from None
+        raise reasons.extra_missing(what="Parquet export", package="pyarrow", extra="parquet", detail=error) from None
 
 
 async def export_parquet(
@@ -82,33 +80,41 @@ async def export_parquet(
     source: Mapping[str, Any] | None = None,
     on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> ParquetManifest:
-    """Write the state of a database at one log position. If the connection to the node breaks, it starts again.
+    """Export a database as of one log position, and publish the manifest.
 
-    It blocks the event loop while it writes.
+    The export restarts if the connection to the node breaks. Writing the files blocks the event loop.
 
     Args:
-        client: the client of the cluster, or a `PointExportClient`.
-        database: its name.
-        destination: where the files go. An older export stays until the scan has begun.
-        include_classes: export only these classes, without their sub-classes. None: all records.
+        client: a cluster client, or a `PointExportClient` to export from a backup.
+        database: the name of the database.
+        destination: where the files are stored. An existing export is kept until the scan has started.
+        include_classes: export only these classes, without their subclasses. None exports all records.
         exclude_classes: do not export these classes.
-        source: describes the recovery point in the manifest.
-        on_progress: receives the number of exported records, and their total.
+        source: a description of the recovery point, for the manifest.
+        on_progress: called with the number of records exported so far, and the total.
 
     Raises:
-        FileUnusable, UnknownDatabase, UnknownClass, ...: the export failed. What it left is marked as incomplete.
+        FileUnusable, UnknownDatabase, UnknownClass, ...: the export failed. Partial output is marked as incomplete.
     """
-    begin = functools.partial(_DatasetWriter, destination, include_classes, exclude_classes, on_progress)
-    writer = await write_scan(client, database, begin, _DatasetWriter.write_scan_message)
+    create_writer = functools.partial(_DatasetWriter, destination, include_classes, exclude_classes, on_progress)
+    writer = await write_scan(client, database, create_writer, _DatasetWriter.write_scan_message)
     manifest = writer.finish_export(source)
     destination.publish(json.dumps(asdict(manifest), indent=2).encode() + b"\n")
     return manifest
 
 
+class _OpenDataset(NamedTuple):
+    """The dataset that is currently being written."""
+
+    report: DatasetReport
+    columns: list[PropertyColumn]
+    encoder: ParquetEncoder
+
+
 class _DatasetWriter:
     """Writes the messages of one scan to their datasets.
 
-    A scan is sorted by record cluster. So only one file is open at a time, however many classes there are.
+    A scan is sorted by record cluster, so only one file is open at a time, however many classes there are.
     """
 
     def __init__(
@@ -119,30 +125,42 @@ class _DatasetWriter:
         on_progress: Callable[[int, int], None],
         first_message: ScanResponse,
     ) -> None:
+        """Plan the datasets from the schema in the scan's first message, and mark them as incomplete.
+
+        A dataset is a directory of Parquet files. `on_progress` receives the exported and total record counts.
+        """
         self._destination = destination
         self._on_progress = on_progress
+        # The manifest entry for each dataset, in order and by record cluster id.
         self._reports: list[DatasetReport] = []
         self._reports_by_cluster: dict[int, DatasetReport] = {}
+        # Converts midnight in the database's time zone from Unix milliseconds to days since 1970. None for UTC.
         self._find_day: Callable[[int], int | None] | None = None
-        self._open: tuple[DatasetReport, list[PropertyColumn], ParquetEncoder] | None = None
+        # The dataset that is currently being written.
+        self._open: _OpenDataset | None = None
         self._done_records = 0
         self._schema = Schema(first_message.database)
         self._log_index = first_message.index
+
         for dataset in select_datasets(self._schema, include_classes, exclude_classes):
-            self._reports.append(self._create_report(dataset))
-            self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, self._reports[-1])
+            report = self._create_report(dataset)
+            self._reports.append(report)
+            self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, report)
         self._total_records = self._schema.count_records(self._reports_by_cluster)
-        if (zone := self._schema.time_zone) is not UTC:
+
+        zone = self._schema.time_zone
+        if zone is not UTC:
             self._find_day = functools.lru_cache(_CACHED_DAYS)(functools.partial(_find_day, zone))
         self._destination.begin([report.directory for report in self._reports])
 
     def write_scan_message(self, message: bytes) -> None:
+        """Append the records of an encoded ScanResponse to their datasets, skipping unselected classes."""
         try:
             index, runs = split_scan(message)
         except ValueError as error:
-            raise QuiesceError(detail=f"an answer of the scan cannot be read: {error}") from error
+            raise QuiesceError(detail=f"a scan response cannot be read: {error}") from error
         if index != self._log_index:
-            raise QuiesceError(detail=f"a scan changed from index {self._log_index} to {index}")
+            raise QuiesceError(detail=f"the log index changed from {self._log_index} to {index} during the scan")
         for cluster, records, run in runs:
             if (report := self._reports_by_cluster.get(cluster)) is not None:
                 self._open_dataset(report).append(run)
@@ -154,18 +172,20 @@ class _DatasetWriter:
         return DatasetReport(dataset.class_name, dataset.directory, [definition.name for definition in lineage[1:]])
 
     def _open_dataset(self, report: DatasetReport) -> ParquetEncoder:
-        # Imported here, because pyarrow is an extra.
+        """Return the encoder for a dataset. If another dataset is open, close it first."""
+        # Imported here, because pyarrow is an optional dependency.
         from quiesce_cli.parquet.files import ParquetEncoder
 
-        if self._open is None or self._open[0] is not report:
+        if self._open is None or self._open.report is not report:
             self._close_dataset()
             columns, report.properties_without_column = plan_columns(self._schema, report.class_name)
             report.renamed_columns = {
                 column.property_name: column.name for column in columns if column.name != column.property_name
             }
             store_file = functools.partial(self._store_file, report)
-            self._open = report, columns, ParquetEncoder(report.class_name, columns, self._find_day, store_file)
-        return self._open[2]
+            encoder = ParquetEncoder(report.class_name, columns, self._find_day, store_file)
+            self._open = _OpenDataset(report, columns, encoder)
+        return self._open.encoder
 
     def _store_file(self, report: DatasetReport, content: bytes, records: int) -> None:
         report.files.append(self._destination.store_part(report.directory, len(report.files), content))
@@ -175,22 +195,28 @@ class _DatasetWriter:
     def _close_dataset(self) -> None:
         if self._open is None:
             return
-        (report, columns, encoder), self._open = self._open, None
+        report, columns, encoder = self._open
+        self._open = None
         encoder.finish()
-        counts = dict(zip((column.property_name for column in columns), encoder.builder.unfit_values, strict=True))
+
+        # Add to the counts, because a class with several record clusters may be opened more than once.
+        property_names = [column.property_name for column in columns]
+        counts = dict(zip(property_names, encoder.builder.unfit_values, strict=True))
         report.unfit_values = dict(Counter(report.unfit_values) + Counter(counts))
         report.invalid_documents += encoder.builder.invalid_documents
 
     def finish_export(self, source: Mapping[str, Any] | None) -> ParquetManifest:
+        """Store the remaining files, check that no record is missing, and return the manifest."""
         self._close_dataset()
-        # An empty class gets a file too, so that a query of it returns no rows instead of an error.
+        # An empty class gets a file too, so that querying it returns no rows instead of an error.
         for report in self._reports:
             if not report.files:
                 self._open_dataset(report)
                 self._close_dataset()
+
         records = sum(report.records for report in self._reports)
         if records != self._total_records:
-            raise QuiesceError(detail=f"{records} records were exported, but there are {self._total_records}")
+            raise QuiesceError(detail=f"{records} records were exported, but {self._total_records} were expected")
         return ParquetManifest(
             format=FORMAT_VERSION,
             database=self._schema.name,
@@ -204,13 +230,14 @@ class _DatasetWriter:
 
 
 def _find_day(zone: tzinfo, time_ms: int) -> int | None:
-    """Return the days since 1970 if a time is the start of a day in a time zone."""
+    """Return the date as days since 1970 if `time_ms` is the start of a day in `zone`, and otherwise None."""
     try:
         instant = EPOCH + time_ms * MILLISECOND
         day = instant.astimezone(zone).date()
         midnight = datetime.combine(day, time())
-        # If the clocks change at midnight, it has two instants.
+        # If the clocks change at midnight, local midnight maps to two instants. Accept both.
         starts = midnight.replace(tzinfo=zone), attach_time_zone(midnight, zone)
-        return (day - EPOCH.date()).days if any(start.astimezone(UTC) == instant for start in starts) else None
+        is_start_of_day = any(start.astimezone(UTC) == instant for start in starts)
+        return (day - EPOCH.date()).days if is_start_of_day else None
     except (OverflowError, ValueError):
         return None

@@ -1,4 +1,4 @@
-"""Writes the records of a dataset as Parquet files, in memory. core/native/src/columns converts their values."""
+"""Encodes the records of a dataset as in-memory Parquet files. core/native/src/columns converts the values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quiesce.limits import PARQUET_FILE_BYTES, PARQUET_ROW_GROUP_BYTES
 from quiesce_cli.parquet.datasets import CLASS_COLUMN, JSON_COLUMN, RID_COLUMN, VERSION_COLUMN, PropertyColumn
 from quiesce_core._native import ColumnBuilder
 
-# The description of each row group stays in memory until its file ends.
+# The limit per file, because the metadata of each row group stays in memory until the file is closed.
 MAX_ROW_GROUPS = 16
 _ARROW_TYPES = {
     "BOOLEAN": pa.bool_(),
@@ -22,7 +22,7 @@ _ARROW_TYPES = {
     "LONG": pa.int64(),
     "FLOAT": pa.float32(),
     "DOUBLE": pa.float64(),
-    # A DECIMAL of OrientDB has no scale. This is Spark's type for such numbers, and no engine has more digits.
+    # OrientDB's DECIMAL has no fixed scale. Spark uses this type for such numbers, and no engine supports more digits.
     "DECIMAL": pa.decimal128(38, 18),
     "DATE": pa.date32(),
     # Without the zone, engines would read a local time instead of an instant.
@@ -35,16 +35,16 @@ _ARROW_TYPES = {
 
 
 class ParquetEncoder:
-    """Turns the records of one dataset into files. Its memory is one row group and one file.
+    """Encodes the records of one dataset as Parquet files. It keeps one row group and one file in memory.
 
     Args:
         class_name: the class of the records, or None.
-        columns: the columns of its properties.
-        find_day: as for `ColumnBuilder`.
-        store_file: receives the content of each complete file, and its number of records.
+        columns: the property columns of the class.
+        find_day: converts a local midnight to days since 1970 (see `ColumnBuilder`). None if the time zone is UTC.
+        store_file: called with the content and the record count of each completed file.
 
     Attributes:
-        builder: has the numbers of values that did not fit.
+        builder: buffers the current row group, and counts the values that did not fit their column.
     """
 
     def __init__(
@@ -71,10 +71,11 @@ class ParquetEncoder:
     def _open_file(self) -> None:
         self._content = io.BytesIO()
         self._writer = pq.ParquetWriter(self._content, self._schema, compression="zstd")
-        self._records = self._row_groups = 0
+        self._records = 0
+        self._row_groups = 0
 
     def append(self, run: bytes) -> None:
-        """Add a run of records from `split_scan`."""
+        """Add a run of records from `split_scan`. Start a new file first if the current file is full."""
         if self._content.tell() >= PARQUET_FILE_BYTES or self._row_groups >= MAX_ROW_GROUPS:
             self.finish()
             self._open_file()
@@ -83,7 +84,7 @@ class ParquetEncoder:
             self._write_row_group()
 
     def finish(self) -> None:
-        """Store the last file. Without records it has only the columns."""
+        """Close and store the current file. A file without records contains only the schema."""
         if self.builder.rows:
             self._write_row_group()
         self._writer.close()
@@ -105,7 +106,7 @@ def _build_field(column: PropertyColumn) -> pa.Field:
 
 
 def _build_array(arrow_type: pa.DataType, arrays: Iterator[tuple[int, list[bytes]]]) -> pa.Array:
-    """Return the next column from the result of `ColumnBuilder.take`, without a copy."""
+    """Build the next Arrow column from the result of `ColumnBuilder.take`, without copying the buffers."""
     length, buffers = next(arrays)
     children = None
     if pa.types.is_map(arrow_type):

@@ -1,4 +1,4 @@
-"""The options `--webhook` and `--heartbeat` of the commands that write a recovery kit."""
+"""The `--webhook` and `--heartbeat` options, shared by the commands that write a recovery kit."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from quiesce_coordinator.policies.policies import SUGGESTED_NAME
 from quiesce_coordinator.policies.spec import is_policy_name
 from quiesce_core.repository.keys.kit_file import KitAlarms
 
-webhook_option = click.option("--webhook", metavar="URL", help="URL for alerts, or a file with it.")
+webhook_option = click.option("--webhook", metavar="URL", help="URL to send alerts to, or a file containing the URL.")
 heartbeat_option = click.option(
     "--heartbeat",
     "heartbeats",
     multiple=True,
     metavar="[POLICY=]URL",
-    help=f"URL to call after each snapshot of POLICY (default: {SUGGESTED_NAME}). Repeatable.",
+    help=f"Monitoring URL to ping after each successful backup by POLICY (default: {SUGGESTED_NAME}). Can be repeated.",
 )
 
 
 def update_alarms(alarms: KitAlarms, webhook: str | None, heartbeats: Sequence[str]) -> KitAlarms:
-    """Return the alarms with the changes of the options. An empty URL removes an alarm.
+    """Return `alarms` updated with the `--webhook` and `--heartbeat` values. An empty URL removes that alarm.
 
-    A file is replaced by the URL in it, because the file would be lost with the site.
+    If a value is a file path, the URL in the file is stored instead, because the file would be lost with the site.
 
     Raises:
         InvalidConfiguration: a URL is malformed, or its file cannot be read.
@@ -32,7 +32,11 @@ def update_alarms(alarms: KitAlarms, webhook: str | None, heartbeats: Sequence[s
     urls = dict(alarms.heartbeats)
     for value in heartbeats:
         policy, separator, url = value.partition("=")
-        urls |= {policy: url} if separator and is_policy_name(policy) else {SUGGESTED_NAME: value}
+        if separator and is_policy_name(policy):
+            urls[policy] = url
+        else:
+            # There is no POLICY= prefix, so any `=` is part of the URL.
+            urls[SUGGESTED_NAME] = value
     return KitAlarms(
         webhook=parse_secret_url("--webhook", alarms.webhook if webhook is None else webhook),
         heartbeats=parse_heartbeats("--heartbeat", {policy: url for policy, url in urls.items() if url}),

@@ -1,4 +1,4 @@
-"""A daemon of `quiesce up`: a child process that ends when this process ends."""
+"""Runs a daemon for `quiesce up` as a child process that does not outlive its parent."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ChildCommand:
 
     @classmethod
     async def spawn(cls, command: Sequence[str], *, log_path: Path, **popen_options: Any) -> ChildCommand:
-        """Start any command, with further options of `subprocess.Popen`.
+        """Start `command` with its output appended to `log_path`. `popen_options` are passed to `subprocess.Popen`.
 
         Raises:
             OSError: the process cannot be started.
@@ -49,11 +49,11 @@ class ChildCommand:
         return self._process.pid
 
     async def wait(self) -> int:
-        """Wait until the process has ended. Return its exit code."""
+        """Wait for the process to exit, and return its exit code."""
         return await self._process.wait()
 
     def send_signal(self, signal_number: signal.Signals) -> None:
-        """Send a signal, unless the process has ended."""
+        """Send a signal, unless the process has already exited."""
         if self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 self._process.send_signal(signal_number)
@@ -63,7 +63,7 @@ class ChildCommand:
         self.send_signal(signal.SIGTERM)
 
     def read_last_log_line(self) -> str:
-        """Return the last line of the log, which usually holds the error."""
+        """Return the last non-empty log line, which usually contains the error."""
         try:
             with self._log_path.open("rb") as stream:
                 stream.seek(max(self._log_path.stat().st_size - _TAIL_BYTES, 0))

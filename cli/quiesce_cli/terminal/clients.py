@@ -1,4 +1,7 @@
-"""The clients of a command. They have its credentials, and are closed when it ends."""
+"""Creates cluster and coordinator clients with the credentials of the running command.
+
+Clients from the `connect_*` functions are closed automatically when the command finishes.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,13 @@ _CONNECT_PAUSE_S = 0.5
 
 
 def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
-    """Return a new client of the nodes. It never moves, so all steps of a command reach the same cluster."""
+    """Return a new cluster client. It never follows a new primary, so all steps of a command reach the same cluster."""
     client = Client(addresses, timeout=timeout_s, follow_primary=False, **find_credentials(addresses))
     return click.get_current_context().with_resource(client)
 
 
 def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
-    """Return the client of the coordinators. All steps of a command share it, so the leader is searched only once."""
+    """Return a coordinator client. It is cached for the whole command, so the leader is discovered only once."""
     ctx = click.get_current_context().find_root()
     clients: dict[tuple[str, float | None], Coordinator] = ctx.meta.setdefault("quiesce.coordinators", {})
     if (addresses, timeout_s) not in clients:
@@ -35,20 +38,23 @@ def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coord
 
 
 def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
-    """Return a new client. Its calls wait for a repository as long as a command that opens the repository itself."""
+    """Return a new coordinator client, which the caller must close.
+
+    Its calls tolerate a repository outage for as long as a command that opens the repository directly would.
+    """
     repository_wait_s = get_store_timeouts().outage_s
     return Coordinator(addresses, timeout=timeout_s, repository_wait=repository_wait_s, **find_credentials(addresses))
 
 
 class DaemonStartWait:
-    """Repeats calls to daemons that do not listen yet. All calls share one time limit."""
+    """Retries calls to daemons that are not listening yet. All calls share one deadline."""
 
     def __init__(self, output: Output, wait_ms: int) -> None:
         self._output = output
         self._deadline_s = time.monotonic() + wait_ms / 1000
 
     def call(self, request: Callable[[], Result]) -> Result:
-        """Return the result of a request. Raises its errors, but a failure to connect only after the time limit."""
+        """Call `request`, retrying connection failures until the deadline. Other errors are raised immediately."""
         is_reported = False
         while True:
             try:
@@ -63,5 +69,5 @@ class DaemonStartWait:
 
 
 def wait_for_coordinator(output: Output, request: Callable[[], Result]) -> Result:
-    """Return the result of a request. Wait for a restart of the only coordinator as long as for a takeover."""
+    """Call `request`, allowing a single coordinator as much time to restart as a failover may take."""
     return DaemonStartWait(output, int(FAILOVER_S * 1000)).call(request)

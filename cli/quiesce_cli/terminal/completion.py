@@ -1,7 +1,7 @@
 """Completes names and ids when a user presses Tab.
 
-Each function is the `shell_complete` of arguments and options. The cluster or the coordinator gets half a second to
-answer. Without an answer, nothing is completed and nothing is printed.
+Each function is a click `shell_complete` callback. If the cluster or coordinator does not respond within half a
+second, the callback silently returns no completions.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ async def complete_nodes(ctx: click.Context) -> Iterable[object]:
 
 @_make_completer
 async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
-    """Complete the id of a snapshot, the newest first."""
+    """Complete a snapshot id, newest first."""
     # Imported here, because the other functions do not need it.
     from quiesce_core.base.paths import is_repository_name
     from quiesce_core.repository import RetryLimit, open_repository
@@ -76,7 +76,7 @@ async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
 
 @_make_completer
 async def complete_jobs(ctx: click.Context) -> Iterable[object]:
-    """Complete the id of a backup, the newest first."""
+    """Complete a backup job id, newest first."""
     addresses = resolve_addresses(ctx, "coordinator")
     async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
         return [job.id for job in await coordinator.backups.list()]

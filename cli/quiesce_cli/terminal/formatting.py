@@ -1,4 +1,4 @@
-"""Snapshots, backup jobs, and the impact of a backup on clients, as text."""
+"""Text formatting shared by several commands: snapshots, jobs, client latency, progress and recovery windows."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ if TYPE_CHECKING:
     from quiesce.v1.conditions_pb2 import ArchivePeriod
     from quiesce_core.repository.archive.window import Period
 
-# A wait is shown after its request has failed, or has been running, for this long.
+# Report a repository request after it has been failing for this long.
 _VISIBLE_PROBLEM_MS = 1_000
+# Report a repository request that has not failed after it has been running for this long.
 _VISIBLE_WAIT_MS = 15_000
 _WAIT_MESSAGE_INTERVAL_S = 30.0
 
 
 def format_index_status(index: IndexDefinition) -> str:
-    """Return why an index cannot be used, for a list of indexes, or an empty string."""
+    """Return a suffix for index listings that explains why an index is unusable, or an empty string if it is usable."""
     if index.build.failure:
         return f" (not built: {index.build.failure} {index.build.fields.get('key', '')}".rstrip() + ")"
     if index.HasField("build"):
@@ -45,7 +46,7 @@ def format_index_status(index: IndexDefinition) -> str:
 
 
 def get_os_user_name() -> str:
-    """Return the name of the user, which other operators see."""
+    """Return the operating system user name, which identifies this user to other operators."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):
@@ -54,17 +55,19 @@ def get_os_user_name() -> str:
 
 
 def format_properties(values: Mapping[str, object]) -> str:
-    """Return one line for each property, such as `Databases: all`. Properties without a value have none."""
+    """Return one aligned line per property, such as `Databases: all`. Properties with empty values are omitted."""
     labeled_values = {f"{name}:": escape_to_single_line(str(value)) for name, value in values.items() if value}
     width = max(map(len, labeled_values), default=0)
     return "\n".join(f"{name:<{width}} {value}" for name, value in labeled_values.items())
 
 
 def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
-    """Return a snapshot in the form that `format_properties` prints."""
+    """Return the labels and display values of a snapshot's properties, for `format_properties`."""
     taken_ms = summary.log_position.time_ms
-    # The clocks of two machines may differ.
+    # The two timestamps may come from different machines, so clock skew can make the difference negative.
     stored_after = format_duration(max(summary.ended_ms - taken_ms, 0) / 1000)
+    scope = "all" if summary.complete else "only"
+    database_names = ", ".join(summary.databases) or "none"
     return {
         "Snapshot": summary.id,
         "Content id": summary.content_id,
@@ -72,7 +75,7 @@ def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
         "Replica": f"node {summary.node_id} of cluster {summary.cluster_name}",
         "Cluster id": summary.cluster_id,
         "Taken": f"{format_time(taken_ms)}, stored {stored_after} later",
-        "Databases": f"{'all' if summary.complete else 'only'}: {', '.join(summary.databases) or 'none'}",
+        "Databases": f"{scope}: {database_names}",
         "Records": f"{summary.records:,} in {format_amount(summary.pages, 'pages')}, "
         f"{summary.pages_uploaded:,} of them uploaded",
         "Size": f"{format_size(summary.bytes_raw)}, uploaded {format_size(summary.bytes_uploaded)}, "
@@ -86,7 +89,7 @@ def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
 
 
 def format_snapshot_protection(summary: SnapshotSummary) -> str:
-    """Return the protection of a snapshot's repository. It is empty if the summary does not have it."""
+    """Describe the encryption and locking of a snapshot's repository. Return an empty string if they are unknown."""
     protection = summary.protection
     return format_protection(protection.encrypted, protection.lock_days) if summary.HasField("protection") else ""
 
@@ -100,18 +103,22 @@ def format_confirming_replicas(content_id: str, replica_content_ids: Mapping[str
         for node, replica_content_id in replicas
         if replica_content_id != content_id
     )
-    return f"{f'node {matching}' if matching else 'no replica'}{f'; diverged: {diverged}' if diverged else ''}"
+    text = f"node {matching}" if matching else "no replica"
+    if diverged:
+        text += f"; diverged: {diverged}"
+    return text
 
 
 def build_impact_properties(impact: Mapping[str, Any] | None) -> dict[str, str]:
-    """Return the impact in the form that `format_properties` prints. Unknown values have no line."""
+    """Return client latency during and before a backup, for `format_properties`. Unknown values are omitted."""
     if not impact:
         return {}
     lines = {}
     for kind in ("reads", "writes"):
-        during, before = (_format_latency(impact.get(period), kind) for period in ("during", "before"))
+        during = _format_latency(impact.get("during"), kind)
+        before = _format_latency(impact.get("before"), kind)
         if during:
-            lines[kind.capitalize()] = f"{during}{f' (before: {before})' if before else ''}"
+            lines[kind.capitalize()] = f"{during} (before: {before})" if before else during
     return lines
 
 
@@ -119,8 +126,10 @@ def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
     """Return the latency of `reads` or `writes`; empty if there were none."""
     if not latencies or not latencies[kind]["calls"]:
         return ""
-    quantiles = (f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
-    return f"{', '.join(quantiles)} in {format_amount(latencies[kind]['calls'], 'calls')}"
+    latency = latencies[kind]
+    p50 = format_duration(latency["p50_us"] / 1e6)
+    p99 = format_duration(latency["p99_us"] / 1e6)
+    return f"p50 {p50}, p99 {p99} in {format_amount(latency['calls'], 'calls')}"
 
 
 def format_job_problems(job: Job) -> str:
@@ -144,8 +153,10 @@ def format_job(job: Job) -> str:
         title: f"{job.id}, {format_enum(job, 'state')}",
         "Policy": job.policy,
         "Node": backup.node_id,
-        "Drained": backup.drain_reason and format_drain_decision(backup.drained, backup.drain_reason),
-        "Confirmed by": backup.confirmed_nodes and f"{len(backup.confirmed_nodes)} of {backup.replicas} replicas",
+        "Drained": format_drain_decision(backup.drained, backup.drain_reason) if backup.drain_reason else "",
+        "Confirmed by": f"{len(backup.confirmed_nodes)} of {backup.replicas} replicas"
+        if backup.confirmed_nodes
+        else "",
         "Read again": backup.reread_reason,
         "Snapshot": job.snapshot_id,
         "Repository": job.repository,
@@ -173,16 +184,17 @@ def format_diverged_nodes(job: Job) -> str:
 
 
 class RepositoryWaitPrinter:
-    """Says what a daemon is waiting for, while its repository is unreachable or slow."""
+    """Prints rate-limited messages while a daemon is waiting for an unreachable or slow repository."""
 
     def __init__(self, output: Output) -> None:
         self._output = output
-        # By subject, and by whether there is a problem: the start of an outage must be reported at once.
+        # Keyed by (subject, is failing), so that a recent "slow link" message does not delay the report of an outage.
         self._next_message_s: dict[tuple[str, bool], float] = {}
 
     def show(self, wait: RepositoryWait, subject: str = "Waiting") -> None:
-        """Print a wait if it is long enough to matter, and the last message about `subject` is not recent."""
-        if wait.elapsed_ms < (_VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS):
+        """Report the wait, unless it is still short or a message about `subject` was printed recently."""
+        threshold_ms = _VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS
+        if wait.elapsed_ms < threshold_ms:
             return
         key = (subject, bool(wait.problem))
         if time.monotonic() < self._next_message_s.get(key, 0.0):
@@ -194,7 +206,7 @@ class RepositoryWaitPrinter:
 
 
 def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_count: int = 0) -> None:
-    """Show the current step of a restore with its own bar. With several nodes, `progress` is that of the slowest."""
+    """Show a progress bar for the current restore step. With several nodes, `progress` comes from the slowest node."""
     match progress.step:
         case RestoreStep.RESTORE_STEP_INDEX:
             bars.show_stage("Build indexes", progress.index_entries, unit="entries")
@@ -208,7 +220,7 @@ def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_
 
 
 def format_periods(periods: Iterable[ArchivePeriod | Period], label: str) -> Iterator[str]:
-    """Yield a line for each part of a recovery window. With milliseconds, `--at` accepts both ends."""
+    """Yield a line per period of a recovery window. Times include milliseconds, so `--at` accepts both endpoints."""
     for period in periods:
         times = f"{format_exact_time(period.start_ms)} to {format_exact_time(period.end_ms)}"
         yield f"Gap: {times}: {escape_to_single_line(period.gap)}." if period.gap else f"{label}: {times}."

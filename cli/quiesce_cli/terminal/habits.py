@@ -1,7 +1,8 @@
 """Hints for commands and options that operators know from restic, kubectl and etcdctl.
 
-A habit gets a hint and never runs, because equal words hide different effects: restic's `forget` takes ids, and ours
-applies a policy. This also leaves one spelling for each command in scripts and in the documentation.
+A "habit" is another tool's spelling of a command or option. It produces a usage error with a hint, and is never run
+as an alias, because the same word can have a different effect: restic's `forget` takes ids, whereas ours applies a
+policy. This also keeps a single spelling for each command in scripts and in the documentation.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import cast
 
 import click
 
-# Our command, and the commands that people type for it.
+# Maps each of our commands to the commands that users may type instead.
 COMMAND_HABITS = {
     "--version": ("version",),
     "console": ("sql", "query", "shell", "exec", "put", "del", "txn"),
@@ -47,7 +48,7 @@ COMMAND_HABITS = {
     "status --repository ADDRESS": ("repository window",),
     "users login USER": ("login", "auth"),
 }
-# Our group of commands, and other names for it.
+# Maps each of our command groups to the names that users may type instead.
 GROUP_HABITS = {
     "context": ("contexts",),
     "databases": ("database", "db"),
@@ -58,7 +59,7 @@ GROUP_HABITS = {
     "snapshots": ("snapshot", "backups"),
     "users": ("user", "role"),
 }
-# A verb, and the subcommands that it can mean. The hint names the first one that the group has.
+# Maps a verb to the subcommands that it can mean. The hint suggests the first one that exists in the group.
 VERB_HABITS = {
     **dict.fromkeys(("get", "ls", "list"), ("list",)),
     **dict.fromkeys(("describe", "inspect", "show"), ("show", "list")),
@@ -66,7 +67,7 @@ VERB_HABITS = {
     **dict.fromkeys(("edit", "patch", "set"), ("update",)),
     **dict.fromkeys(("delete", "remove", "rm"), ("delete", "remove", "drop", "revoke")),
 }
-# An option, and the parameters that it can mean. The hint names the first one that the command has.
+# Maps an option to its possible equivalents. The hint suggests the first one that the command accepts.
 OPTION_HABITS = {
     **dict.fromkeys(("-r", "--repo", "--repository"), ("--repository",)),
     **dict.fromkeys(("-p", "--password-file", "--key-file"), ("--key-file", "--password-file")),
@@ -84,23 +85,23 @@ OPTION_HABITS = {
 OPTION_ADVICE = {
     **dict.fromkeys(
         ("-p", "--password-file", "--key-file"),
-        "A command that opens a repository takes --key-file after its name. Daemons also read QUIESCE_KEY_FILE.",
+        "If the command opens a repository, put --key-file after the command name. Daemons also read QUIESCE_KEY_FILE.",
     ),
     **dict.fromkeys(
         ("--cacert", "--kubeconfig", "--namespace"),
-        "A context stores the addresses and the authority of a cluster: see `quiesce context add --help`.",
+        "Store the cluster's addresses and CA certificate in a context: see `quiesce context add --help`.",
     ),
     **dict.fromkeys(("--password", "--token"), "Set QUIESCE_TOKEN, or log in: see `quiesce users login --help`."),
     **dict.fromkeys(
         ("--keep-last", "--keep-hourly", "--keep-daily", "--keep-weekly", "--keep-monthly", "--keep-yearly"),
-        "Retention rules belong to a policy: see `quiesce policies update --help`.",
+        "Retention rules are set per backup policy: see `quiesce policies update --help`.",
     ),
     "--json": "Use --output json.",
 }
 
 
 def add_habit_hint(error: click.ClickException, arguments: Sequence[str]) -> click.ClickException:
-    """Return the error with a hint, if it is about a known habit. `arguments` is the whole command line."""
+    """Add a hint to an unknown command or option error that matches a habit. `arguments` is the full command line."""
     if isinstance(error, click.NoSuchCommand) and error.ctx:
         hint = _find_command_hint(error.ctx, error.command_name, arguments)
     elif isinstance(error, click.NoSuchOption) and error.ctx:
@@ -121,6 +122,7 @@ def _find_phrase_hint(ctx: click.Context, *words: str) -> str:
 
 
 def _find_command_hint(ctx: click.Context, word: str, arguments: Sequence[str]) -> str:
+    """Return a hint for the unknown command `word`, or an empty string if there is none."""
     next_word = dict(pairwise(arguments)).get(word, "")
     if hint := _find_phrase_hint(ctx, word, next_word):
         return hint
@@ -131,7 +133,7 @@ def _find_command_hint(ctx: click.Context, word: str, arguments: Sequence[str]) 
     hint = _find_group_hint(ctx, noun=word, verb=next_word) or _find_group_hint(ctx, noun=next_word, verb=word)
     hint = hint or _find_phrase_hint(ctx, word)
     if not hint and word in VERB_HABITS:
-        return "The noun comes first, as in `quiesce snapshots list`. For records, use `quiesce console`."
+        return "Put the noun before the verb, as in `quiesce snapshots list`. For records, use `quiesce console`."
     return hint
 
 
@@ -150,15 +152,16 @@ def _find_subcommand(group: click.Command | None, verb: str) -> str:
 
 
 def _find_option_hint(ctx: click.Context, option: str) -> str:
+    """Return a hint for an unknown option, or an empty string if there is none."""
     equivalents = OPTION_HABITS.get(option, ())
     for equivalent in equivalents:
         if any(equivalent in parameter.opts for parameter in ctx.command.params):
             return f"Use {equivalent}."
         for parameter in ctx.command.params:
             if isinstance(parameter, click.Argument) and equivalent == f"--{parameter.name.replace('_', '-')}":
-                return f"Give its value as the argument {parameter.human_readable_name.strip('[]')}."
+                return f"Pass the value as the argument {parameter.human_readable_name.strip('[]')} instead."
     if option in OPTION_ADVICE:
         return OPTION_ADVICE[option]
     if equivalents and isinstance(ctx.command, click.Group):
-        return f"Write {' or '.join(equivalents)} after the name of the command."
+        return f"Put {' or '.join(equivalents)} after the command name."
     return ""

@@ -1,4 +1,4 @@
-"""Asks the standard gRPC health service of a daemon, for `quiesce health` and `quiesce doctor`."""
+"""Queries a daemon's standard gRPC health service, for `quiesce health` and `quiesce doctor`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SERVING = health_pb2.HealthCheckResponse.SERVING
 
 
 def is_service_reachable(address: str, service: str, timeout_s: float = 2.0) -> bool:
-    """Return whether a daemon with this gRPC service answers at an address, also if the service refuses calls now."""
+    """Return whether the daemon at `address` provides this gRPC service, even if it is currently not serving."""
     try:
         status = asyncio.run(fetch_serving_status(address, service, timeout_s))
     except QuiesceError:
@@ -26,7 +26,7 @@ def is_service_reachable(address: str, service: str, timeout_s: float = 2.0) -> 
 async def fetch_serving_status(
     address: str, service: str, timeout_s: float
 ) -> health_pb2.HealthCheckResponse.ServingStatus:
-    """Return the status of a gRPC service of a daemon. Raises a QuiesceError if the daemon does not answer."""
+    """Return the health status of a daemon's gRPC service. Raises QuiesceError if the daemon does not respond."""
     channel = open_channel(address, find_credentials(address))
     try:
         response = await health_pb2_grpc.HealthStub(channel).Check(
@@ -34,7 +34,7 @@ async def fetch_serving_status(
         )
     except grpc.aio.AioRpcError as rpc_error:
         if rpc_error.code() == grpc.StatusCode.NOT_FOUND:
-            # `Check` reports an unknown service by this error code. `Watch` reports it by the status.
+            # `Check` reports an unknown service as an error. Convert it to the status that `Watch` would report.
             return health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
         raise from_rpc_error(rpc_error, addresses=address, seconds=timeout_s, operation="asking for health") from None
     finally:

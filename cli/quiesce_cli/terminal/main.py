@@ -20,51 +20,55 @@ from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.imports import freeze_imports
 
-# Name, `module:function` under quiesce_cli.terminal, and short help. A module is imported only when its command
-# is used, so that `quiesce --help` starts quickly. Neighbours with the same help share a line of it.
-# The daily commands come first.
-# The console and the doctor build on other commands, and have packages of their own beside `commands`.
+# Maps each command name to its `module:function` under quiesce_cli.terminal, and its short help. A module is imported
+# only when its command is used, so that `quiesce --help` starts quickly.
+# Everyday commands come first. Adjacent commands with identical help share one line in `quiesce --help`.
+# The console and the doctor build on other commands, so they have their own packages next to `commands`.
 _COMMANDS = {
-    "status": ("doctor.status:show_status", "Show what is wrong, and which times can be restored."),
-    "doctor": ("doctor.command:run_doctor", "Find mistakes in the setup, and say what to do."),
-    "backup": ("commands.backups.backup:run_backup", "Back up the cluster now, while it serves."),
+    "status": ("doctor.status:show_status", "Show cluster health and the recovery window."),
+    "doctor": ("doctor.command:run_doctor", "Check the setup for problems and suggest fixes."),
+    "backup": ("commands.backups.backup:run_backup", "Take an online backup of the cluster."),
     "snapshots": (
         "commands.backups.snapshots:snapshots_group",
-        "List, show, diff, save, pin, forget, prune snapshots.",
+        "List, compare, save, pin and delete snapshots.",
     ),
     "restore": ("commands.backups.restore:restore_snapshot", "Create a new cluster from a backup; fail over to it."),
     "standby": ("commands.cluster.standby:standby_group", "Create a new cluster from a backup; fail over to it."),
-    "recover": ("commands.backups.recover:recover_snapshot", "Bring a database or records back into this cluster."),
-    "history": ("commands.backups.history:show_history", "Find a statement, and revert it."),
-    "undo": ("commands.backups.undo:undo_statement", "Find a statement, and revert it."),
-    "console": ("console.command:run_console", "Run SQL on the cluster, or on a snapshot."),
+    "recover": ("commands.backups.recover:recover_snapshot", "Recover a database or records into the live cluster."),
+    "history": ("commands.backups.history:show_history", "Find a past statement and revert it."),
+    "undo": ("commands.backups.undo:undo_statement", "Find a past statement and revert it."),
+    "console": ("console.command:run_console", "Run SQL against the cluster or a snapshot."),
     "policies": ("commands.backups.policies:policies_group", "Schedule backups, and set their retention."),
-    "jobs": ("commands.backups.job_commands:jobs_group", "Watch backups, recoveries and drills, or cancel a job."),
+    "jobs": ("commands.backups.job_commands:jobs_group", "Monitor or cancel backups, recoveries and drills."),
     "drill": ("commands.backups.drills:run_drill", "Test that a snapshot can be restored."),
     "repository": (
         "commands.backups.repository:repository_group",
-        "Check, repair and copy backups; keys, recovery kit.",
+        "Check, repair and copy repositories; manage their keys.",
     ),
     "databases": (
         "commands.data.databases:databases_group",
         "List, create, drop and watch databases; compare exports.",
     ),
-    "import": ("commands.data.import_:run_import", "Copy a database from or to OrientDB, or to Parquet."),
-    "export": ("commands.data.export:run_export", "Copy a database from or to OrientDB, or to Parquet."),
+    "import": ("commands.data.import_:run_import", "Import from OrientDB; export to OrientDB or Parquet."),
+    "export": ("commands.data.export:run_export", "Import from OrientDB; export to OrientDB or Parquet."),
     "nodes": ("commands.cluster.nodes:nodes_group", "List, add, remove, drain, check and salvage nodes."),
     "users": ("commands.access.users:users_group", "Log in; manage users and tokens; read the audit log."),
-    "context": ("commands.access.context:context_group", "Name clusters, and choose the current one."),
-    "up": ("commands.cluster.up:start_local_cluster", "Start a cluster here, or prepare one on hosts."),
-    "init": ("commands.cluster.init:init_cluster", "Start a cluster here, or prepare one on hosts."),
-    "certs": ("commands.access.certs:certs_group", "Create and renew the certificates of daemons."),
+    "context": ("commands.access.context:context_group", "Save cluster connections and switch between them."),
+    "up": ("commands.cluster.up:start_local_cluster", "Start a local cluster, or configure one for deployment."),
+    "init": ("commands.cluster.init:init_cluster", "Start a local cluster, or configure one for deployment."),
+    "certs": ("commands.access.certs:certs_group", "Create and renew the daemons' TLS certificates."),
     "node": ("commands.cluster.node:start_node", "Run a daemon."),
     "coordinator": ("commands.cluster.coordinator:start_coordinator", "Run a daemon."),
     "web": ("commands.cluster.web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
-    "health": ("commands.cluster.health:check_health", "Probe whether one daemon serves."),
-    "support-bundle": ("doctor.support_bundle:write_support_bundle", "Collect facts for a bug report."),
-    "completion": ("commands.completion:print_completion_script", "Print the completion script of a shell."),
+    "health": ("commands.cluster.health:check_health", "Check whether a single daemon is serving requests."),
+    "support-bundle": ("doctor.support_bundle:write_support_bundle", "Collect diagnostics for a bug report."),
+    "completion": ("commands.completion:print_completion_script", "Print a shell completion script."),
 }
 _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]
+
+# By shell convention, 128 plus the number of the signal: SIGINT and SIGPIPE.
+_EXIT_INTERRUPTED = 130
+_EXIT_BROKEN_PIPE = 141
 
 
 class LazyCommandGroup(click.Group):
@@ -78,14 +82,15 @@ class LazyCommandGroup(click.Group):
         """Import and return a command; None if there is no command with this name."""
         if cmd_name not in _COMMANDS:
             return None
-        module, _, name = _COMMANDS[cmd_name][0].partition(":")
+        import_path, _ = _COMMANDS[cmd_name]
+        module, _, name = import_path.partition(":")
         with freeze_imports():
             return _add_shared_options(getattr(importlib.import_module(f"quiesce_cli.terminal.{module}"), name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command of the first argument. If there is none, suggest similar names."""
+        """Look up the command in `args[0]`, suggesting similar names if it is unknown. `help X` means `X --help`."""
         if args[:1] == ["help"] and not ctx.resilient_parsing:
             if len(args) == 1:
                 ctx.ensure_object(Output).print_text(ctx.get_help())
@@ -97,13 +102,13 @@ class LazyCommandGroup(click.Group):
             raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run a command. Return 141 if the reader of its output has ended, as in `quiesce snapshots | head -1`."""
+        """Run a command. Exit quietly if the output pipe is closed, as in `quiesce snapshots | head -1`."""
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            # Click would exit with 1, like after an error in Quiesce. The output can no longer be flushed.
+            # Click would exit with 1, which looks like a Quiesce error. Drop stdout, as it can no longer be flushed.
             sys.stdout = None
-            return 141
+            return _EXIT_BROKEN_PIPE
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """Write the list of commands without importing them."""
@@ -118,7 +123,7 @@ class LazyCommandGroup(click.Group):
 
 
 def _add_shared_options(command: click.Command) -> click.Command:
-    """Add the shared options to a command and its subcommands, so that they may also follow their names."""
+    """Add the global options to a command and its subcommands, so that they are accepted after any command name."""
     names = {parameter.name for parameter in command.params}
     if "context" not in names and any(isinstance(parameter, AddressOption) for parameter in command.params):
         command.params.append(build_context_option())
@@ -168,10 +173,10 @@ _add_shared_options(cli)
 
 
 def _print_events(output: Output) -> None:
-    """Show the warnings of the libraries, for example that a repository does not answer. A daemon logs them instead."""
+    """Print library events, such as a warning about an unreachable repository. Daemons log these events instead."""
 
     def print_event(_level: int, event: str, fields: dict[str, str]) -> None:
-        # Standard output may be a file that the command exports.
+        # JSON messages normally go to standard output, but the command may be exporting data there.
         target = output.redirect_to_stderr() if output.json else output
         target.print_message(event_log.format_event(event, fields))
 
@@ -179,11 +184,15 @@ def _print_events(output: Output) -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run a command and return its exit code. With None it uses the arguments of the process."""
+    """Run a command line (default: `sys.argv`) and return its exit code.
+
+    Usage errors and QuiesceErrors are printed as messages. Any other exception propagates with its traceback.
+    """
     output = Output()
     _print_events(output)
     for shell in COMPLETION_CLASSES:
         add_completion_class(shell)
+
     try:
         outcome = cli.main(arguments, prog_name="quiesce", obj=output, standalone_mode=False)
     except click.ClickException as error:
@@ -198,9 +207,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
             output.print_message(usage_text.getvalue().rstrip("\n"))
         return failure.exit_code
     except (KeyboardInterrupt, click.Abort):
-        return 130
+        return _EXIT_INTERRUPTED
     except Exception as error:
-        # Imported here, because the import takes 60 ms: `quiesce --help` and Tab must be quick.
+        # Imported here, because the import takes 60 ms, and `quiesce --help` and tab completion must be fast.
         from quiesce.errors import QuiesceError
 
         if not isinstance(error, QuiesceError):

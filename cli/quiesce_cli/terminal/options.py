@@ -1,4 +1,8 @@
-"""Options and types of values that several commands share."""
+"""Command-line options and parameter types shared by several commands.
+
+This module also decides which cluster a command connects to: see `resolve_addresses`. It is loaded on every start,
+even for `quiesce --help`, so slow imports are deferred to the functions that need them.
+"""
 
 from __future__ import annotations
 
@@ -23,24 +27,24 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 Value = TypeVar("Value")
 
-# A user waits at the prompt, so an unreachable cluster must be reported soon.
+# A user is waiting at the prompt, so an unreachable cluster must be reported quickly.
 TIMEOUT_S = 5.0
-# The time for the question whether the cluster of a context still is the same.
+# Timeout for checking that a context still points to the same cluster.
 _CLUSTER_ID_TIMEOUT_S = 2.0
-# For imports, exports and the console: the cluster may elect a new leader meanwhile. That must not end them.
-# Also for calls in which the coordinator opens repositories, which may be far away.
+# Timeout for imports, exports and the console, which must survive a leader election. Also used for calls that make
+# the coordinator open a repository, which may be remote.
 LONG_TIMEOUT_S = 30.0
 
 
 class ParsedValue(click.ParamType[Value]):
-    """A value that is parsed by a function. The function raises ValueError if the text is invalid."""
+    """A click parameter type based on a `parse` function, which must raise ValueError for invalid input."""
 
     def __init__(self, name: str, parse: Callable[[str], Value]) -> None:
         self.name = name
         self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Value:
-        """Parse the text. A value that is already parsed stays."""
+        """Parse a string. Values that are already parsed are returned unchanged."""
         if not isinstance(value, str):
             return value  # type: ignore[no-any-return]
         try:
@@ -77,22 +81,22 @@ class _Location(ParsedValue[Value]):
 
 def _parse_directory(text: str) -> Path:
     """Return the absolute path. An empty address is an error, because it is usually an unset shell variable."""
-    # Imported here, because the errors take 100 ms to import and `quiesce --help` does not need them.
+    # Imported here, because the error classes take 100 ms to import and `quiesce --help` does not need them.
     from quiesce_core.base.paths import resolve_local_path
 
     return resolve_local_path(text)
 
 
 DIRECTORY = _Location("directory", _parse_directory)
-# The port of a coordinator. The nodes use the next ports, and the same ports + 10,000 for each other.
+# The coordinator's port. Nodes use the following ports, and port + 10000 for peer traffic.
 FIRST_PORT = click.IntRange(1, 55_525)
 
 
-KEYS_STAY_IN_COORDINATOR = "the coordinator never hands out the keys and credentials of its repositories"
+KEYS_STAY_IN_COORDINATOR = "the coordinator never shares its repository keys and credentials"
 
 
 def _parse_address(text: str) -> str:
-    """Return the address of a directory, or of a place in a bucket. The same repository always has the same address."""
+    """Return the canonical form of a directory or bucket address, so that each repository has exactly one address."""
     from quiesce_core.base.paths import parse_repository_address
 
     return str(parse_repository_address(text))
@@ -105,29 +109,29 @@ def _parse_name_or_address(text: str) -> str:
 
 
 def require_repository_address(text: str) -> str:
-    """Return the address of a repository that the command opens itself. A name in the coordinator is refused."""
+    """Parse the address of a repository that the command opens directly. Reject a coordinator's repository name."""
     from quiesce_core.base.paths import is_repository_name
 
     if is_repository_name(text) and not Path(text).exists():
         raise click.UsageError(
-            f"This command needs the address of the repository, not its name, because {KEYS_STAY_IN_COORDINATOR}. "
-            f"The address is in the coordinator's configuration. For a directory, write ./{text}"
+            f"This command requires a repository address, not a name, because {KEYS_STAY_IN_COORDINATOR}. "
+            f"You can find the address in the coordinator's configuration. If you meant a directory, use ./{text}"
         )
     return _parse_address(text)
 
 
 REPOSITORY = _Location("repository", require_repository_address)
-# For a repository that the command creates. A single word then is a new directory.
+# For a repository that the command creates. A single word is treated as the name of a new directory.
 NEW_REPOSITORY = _Location("repository", _parse_address)
-# The name of a repository of the coordinator stays as it is.
+# Also accepts the name of a repository configured on the coordinator, and returns it unchanged.
 NAMED_REPOSITORY = _Location("repository", _parse_name_or_address)
-# For work that only the coordinator can do. It is passed as `repository: str`, empty for the main repository.
+# For operations that only the coordinator can perform. Passed as `repository: str`, empty for the default repository.
 coordinator_repository_option = click.option(
     "--repository",
     type=NAMED_REPOSITORY,
     callback=lambda _ctx, _param, value: value or "",
     metavar="NAME",
-    help="Another repository of the coordinator.",
+    help="Use this repository instead of the coordinator's default.",
 )
 
 
@@ -139,7 +143,7 @@ def _use_key_file(ctx: click.Context, _param: click.Parameter, path: Path | None
         return
     from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 
-    # As in a daemon, the variable also reaches child processes, and makes the command refuse a plain repository.
+    # As in a daemon, child processes inherit this variable, and it makes the command reject unencrypted repositories.
     os.environ[KEY_FILE_VARIABLE] = str(path.absolute())
     ctx.meta[_HAS_KEY_FILE_KEY] = True
 
@@ -152,14 +156,14 @@ key_file_option = partial(
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     expose_value=False,
     callback=_use_key_file,
-    help="Key or recovery kit (default: QUIESCE_KEY_FILE).",
+    help="Repository key file or recovery kit (default: QUIESCE_KEY_FILE).",
 )
 
 
-def refuse_unused_key_file(requirement: str = "the address of a repository") -> None:
-    """Refuse `--key-file` if the command opens no repository itself. Its success would suggest that the key works."""
+def refuse_unused_key_file(requirement: str = "a repository address") -> None:
+    """Reject `--key-file` when it would be ignored, because success would wrongly suggest that the key works."""
     if _HAS_KEY_FILE_KEY in click.get_current_context().meta:
-        raise click.UsageError(f"--key-file needs {requirement}, because the daemons use their own keys.")
+        raise click.UsageError(f"--key-file requires {requirement}, because the daemons use their own keys.")
 
 
 def _parse_utc_time(text: str) -> str:
@@ -170,20 +174,22 @@ def _parse_utc_time(text: str) -> str:
 
 def add_bucket_time_option(function: Decorated) -> Decorated:
     """Add `--bucket-time`, passed as `bucket_time: str | None`. `build_past_address` adds it to an address."""
-    help_text = "With --repository: use the bucket as it was at this time, also if objects were deleted since."
-    return click.option("--bucket-time", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)(
-        function
-    )
+    help_text = "Read the bucket as it was at this time, including objects deleted since then. Requires --repository."
+    option = click.option("--bucket-time", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)
+    return option(function)
 
 
-# An option for a number, and one that can be repeated with several names.
+# Shorthands for a numeric option, and for a repeatable option that collects names.
 count_option = partial(click.option, metavar="COUNT", show_default=True)
 names_option = partial(click.option, multiple=True, metavar="NAME")
 
 # The values of `--drain`.
 DRAIN_MODES = ("auto", "always", "never")
-DRAIN_HELP = "Drain the replica while it is read. `auto`: read a serving replica if none can be drained."
-LEASE_HELP = "A drained replica returns to service after this time, even if the coordinator dies."
+DRAIN_HELP = (
+    "Whether to take a replica out of service while it is backed up. `auto` falls back to a serving replica if none "
+    "can be drained."
+)
+LEASE_HELP = "How long the replica being backed up stays out of service if the coordinator crashes."
 
 
 # Keys of click's `meta`, which a command shares with its subcommands.
@@ -196,7 +202,7 @@ _NO_ADDRESS_KEY = "quiesce.unused"
 def resolve_addresses(ctx: click.Context, option_name: str) -> str:
     """Return the addresses that a command uses; `option_name` is `cluster` or `coordinator`.
 
-    They come from the option, from --context, from the environment, or from the current context, in this order.
+    In order of precedence, they come from the option itself, --context, the environment, or the current context.
     """
     context_name = ctx.meta.get(_CONTEXT_KEY, "")
     if explicit_addresses := ctx.meta.get(_EXPLICIT_ADDRESS_KEY + option_name):
@@ -212,13 +218,13 @@ def resolve_addresses(ctx: click.Context, option_name: str) -> str:
 
 
 def get_selected_context(ctx: click.Context | None = None) -> str:
-    """Return the value of `--context` of a command (default: the running one). Empty: it was not given."""
+    """Return the `--context` value of a command (default: the running one), or an empty string if it is not set."""
     ctx = ctx or click.get_current_context(silent=True)
     return "" if ctx is None else str(ctx.meta.get(_CONTEXT_KEY, ""))
 
 
 def find_credentials(addresses: str, ctx: click.Context | None = None) -> Credentials:
-    """Return the credentials with which a command (default: the running one) calls daemons. Raises FileUnusable."""
+    """Return the credentials that a command (default: the running one) uses for `addresses`. Raises FileUnusable."""
     from quiesce_core.server.daemon_certificate import find_command_credentials
 
     return find_command_credentials(addresses, get_selected_context(ctx))
@@ -226,12 +232,15 @@ def find_credentials(addresses: str, ctx: click.Context | None = None) -> Creden
 
 def add_source_cluster_option(function: Decorated) -> Decorated:
     """Add `--source-cluster`, passed as `source_cluster: str`. Every command that accepts `latest` needs it."""
-    help_text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several lineages."
+    help_text = (
+        "Name or id of the cluster that took the snapshot. Required with `latest` if the repository contains "
+        "backups of clusters with separate histories."
+    )
     return click.option("--source-cluster", default="", metavar="NAME|ID", help=help_text)(function)
 
 
 def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
-    """Return the id of the cluster that answers at these addresses; empty if none does."""
+    """Return the id of the cluster at these addresses, or an empty string if the request fails."""
     from quiesce.client import Client
     from quiesce.errors import QuiesceError
 
@@ -243,10 +252,12 @@ def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
 
 
 def check_context_cluster_id(context_name: str, context: ClusterContext) -> None:
-    """Check that the cluster of a context still is the one that answers. Without an answer, the command will fail.
+    """Check that a context's addresses still lead to the cluster that it was saved for.
+
+    An unreachable cluster passes this check, because the command itself will then fail.
 
     Raises:
-        ContextOutdated: another cluster answers, for example a restored one.
+        ContextOutdated: a different cluster responded, for example a restored one.
     """
     from quiesce import reasons
 
@@ -268,19 +279,21 @@ def complete_contexts(_ctx: click.Context, _param: click.Parameter, incomplete: 
 
 
 class AddressOption(click.Option):
-    """An option for addresses. It may stand before and after the name of a subcommand; the later value counts."""
+    """An address option. It is accepted both before and after a subcommand name, and the later value wins."""
 
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
-        """Set the value in `ctx.params`."""
+        """Resolve the addresses and store them in `ctx.params`, unless this command does not need them."""
         value, args = super().handle_parse_result(ctx, opts, args)
         if ctx.get_parameter_source(self.name) is ParameterSource.COMMANDLINE:
             ctx.meta[_EXPLICIT_ADDRESS_KEY + self.name] = value
-        # In a group, arguments are left if there is a subcommand. It has the same option, and uses the address.
-        unused = ctx.resilient_parsing or _NO_ADDRESS_KEY in ctx.meta or (isinstance(ctx.command, click.Group) and args)
-        if not unused:
-            value = ctx.params[self.name] = resolve_addresses(ctx, self.name)
+        # If a group has arguments left, a subcommand follows. It has the same option, and resolves the addresses.
+        has_subcommand = isinstance(ctx.command, click.Group) and bool(args)
+        is_unused = ctx.resilient_parsing or _NO_ADDRESS_KEY in ctx.meta or has_subcommand
+        if not is_unused:
+            value = resolve_addresses(ctx, self.name)
+            ctx.params[self.name] = value
         return value, args
 
 
@@ -295,23 +308,23 @@ def _build_address_option(name: str, help_text: str) -> Callable[[Decorated], De
     )
 
 
-# They are passed as `cluster: str` and `coordinator: str`.
-cluster_option = _build_address_option("cluster", "Nodes of the cluster.")
-coordinator_option = _build_address_option("coordinator", "Coordinators.")
+# Passed to the command as `cluster: str` and `coordinator: str`.
+cluster_option = _build_address_option("cluster", "Node addresses.")
+coordinator_option = _build_address_option("coordinator", "Coordinator addresses.")
 
 
 def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: Value) -> Value:
-    """Be the callback of an eager option that makes a command work without a cluster: it then needs no addresses."""
+    """Disable address resolution. Used as the callback of eager options that let a command run without a cluster."""
     if value is not None:
         ctx.meta[_NO_ADDRESS_KEY] = True
     return value
 
 
 class MutatingCommand(click.Command):
-    """A command that changes a cluster. It names the cluster first, because the user may mean another one."""
+    """A command that modifies a cluster. It prints the target cluster first, in case the user meant a different one."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command."""
+        """Announce the target cluster and check that it matches the saved context, then run the command."""
         addresses = ctx.params.get("cluster") or ctx.params.get("coordinator")
         if addresses and not ctx.params.get("dry_run"):
             name, context = ctx.meta.get(_ADDRESS_SOURCE_KEY + addresses, ("", None))
@@ -324,13 +337,13 @@ class MutatingCommand(click.Command):
 def _select_context(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
     if value is not None:
         ctx.meta[_CONTEXT_KEY] = value
-        # Like QUIESCE_CLUSTER, they may be for another cluster.
+        # Like QUIESCE_CLUSTER, these variables may be meant for another cluster, so --context overrides them.
         for name in ("QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"):
             os.environ.pop(name, None)
 
 
 def build_context_option() -> click.Option:
-    """Return `--context`, which every command with addresses has."""
+    """Return the `--context` option, which is added to every command with an address option."""
     return click.Option(
         ["--context"],
         metavar="NAME",
@@ -338,7 +351,7 @@ def build_context_option() -> click.Option:
         is_eager=True,
         callback=_select_context,
         shell_complete=complete_contexts,
-        help="Cluster to use: its name in `quiesce context`.",
+        help="Saved cluster connection to use (see `quiesce context`).",
     )
 
 
@@ -350,14 +363,14 @@ def _show_full_help(ctx: click.Context, _param: click.Parameter, value: bool) ->
 
 
 def build_help_all_option() -> click.Option:
-    """Return `--help-all`, which every command with a `AdvancedOption` has."""
+    """Return the `--help-all` option, which is added to every command with an `AdvancedOption`."""
     return click.Option(
         ["--help-all"],
         is_flag=True,
         expose_value=False,
         is_eager=True,
         callback=_show_full_help,
-        help="Show all options, also those for special cases.",
+        help="Show all options, including advanced ones.",
     )
 
 
@@ -378,12 +391,12 @@ add_yes_option = click.option(
     is_flag=True,
     expose_value=False,
     callback=_set_confirmed,
-    help="Do not ask for confirmation. Required without a terminal.",
+    help="Do not ask for confirmation. Required in non-interactive use.",
 )
 
 
 def build_output_option() -> click.Option:
-    """Return `--output`, which every command has."""
+    """Return the `--output` option, which is added to every command."""
     return click.Option(
         ["-o", "--output"],
         type=click.Choice(FORMATS),

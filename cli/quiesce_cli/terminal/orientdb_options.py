@@ -1,4 +1,4 @@
-"""The flags of `quiesce import` and `quiesce export`, made from the fields of ImportOptions and ExportOptions."""
+"""Generates the flags of `quiesce import` and `quiesce export` from the fields of ImportOptions and ExportOptions."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ Options = TypeVar("Options")
 
 
 def add_option_flags(options_class: type[Any]) -> Callable[[Decorated], Decorated]:
-    """Add a flag for each field that has one, and `--options` for options in OrientDB's syntax."""
+    """Add a flag for each field that declares help text, plus `--options` for options in OrientDB's syntax."""
 
     def decorate_command(command: Decorated) -> Decorated:
         command = click.option(
-            "--options", default="", cls=AdvancedOption, metavar="TEXT",
-            help="Options as in OrientDB's console, such as `-includeRecords=false`.",
-        )(command)  # fmt: skip
+            "--options",
+            default="",
+            cls=AdvancedOption,
+            metavar="TEXT",
+            help="Options in OrientDB console syntax, such as `-includeRecords=false`.",
+        )(command)
         for name, default, option in reversed([*list_declared_options(options_class)]):
             if option.help:
                 command = _build_flag(name, default, option)(command)
@@ -32,7 +35,7 @@ def add_option_flags(options_class: type[Any]) -> Callable[[Decorated], Decorate
 
 
 def _build_flag(name: str, default: object, option: OptionSpec) -> Callable[[Decorated], Decorated]:
-    """Return an option of click. Its value is None, or an empty tuple, if the user has not given it."""
+    """Return the click option for a field. If the user omits the flag, its value is None or an empty tuple."""
     flag = f"--{option.flag}"
     help_settings: dict[str, Any] = {"cls": AdvancedOption if option.advanced else click.Option, "help": option.help}
     if option.parse is parse_name_list:
@@ -47,7 +50,7 @@ def _build_flag(name: str, default: object, option: OptionSpec) -> Callable[[Dec
 
 
 def apply_flags(options: Options, flag_values: Mapping[str, Any]) -> Options:
-    """Return options with the values of the flags that the user has given."""
+    """Return a copy of `options`, overridden by the flags that the user specified."""
     flags = {name: flag_values.get(name) for name, _, _ in list_declared_options(type(options))}
     changes = {
         name: frozenset(value) if isinstance(value, tuple) else value

@@ -1,10 +1,10 @@
-"""The output of commands: text for people, JSON lines for programs, and YAML for both.
+"""Command output as text, JSON lines or YAML.
 
-Results go to standard output; progress, messages and errors go to standard error. Only with JSON lines, progress and
-messages go to standard output as well. Each JSON line is one object with a `type` (`print_result`, `show_progress`,
-`print_message`).
+Results go to standard output, while progress, messages and errors go to standard error. In JSON mode, progress and
+messages go to standard output instead. Each JSON line is one object, whose `type` field identifies it as a result
+(`print_result`), progress (`show_progress`) or a message (`print_message`).
 
-Every command prints through `Output`, which escapes control characters, because other people wrote much of the text.
+Every command prints through `Output`. It escapes control characters, because much of the text comes from other users.
 """
 
 from __future__ import annotations
@@ -44,10 +44,11 @@ if TYPE_CHECKING:
 
 
 FORMATS = ("text", "wide", "json", "yaml")
-# The last column of a table is not cut below this width.
+# The last column of a table is never truncated below this width.
 _MIN_CELL_WIDTH = 8
-# A word with the spaces before it. A command counts as one word, because it must stay in one line to be pasted. It
-# stands between backticks, or at the end of the line.
+_COLUMN_SEPARATOR = "  "
+# Matches a word and its leading spaces. A command in backticks or at the end of a line is treated as a single word,
+# because it must stay on one line to be copied and pasted.
 _WORD = re.compile(r" *(?:quiesce .*|(?:`[^`]*`|\S)+)")
 
 Item = TypeVar("Item")
@@ -58,9 +59,9 @@ class Column(Generic[Item]):
     """A column of a table, such as `Column("free disk", "disk.free_bytes", format_size, right=True)`."""
 
     label: str
-    # The path of an item's attribute, or a function of the item. The default is the attribute named like the label.
+    # A dotted attribute path, or a function that takes the item. Defaults to the attribute named `label`.
     field: str | Callable[[Item], object] = ""
-    # Without it, an int is shown as a count, such as 79,505. So an id needs `str`.
+    # By default, integers are shown with thousands separators, such as 79,505. Pass `str` for ids.
     format: Callable[[Any], object] | None = None
     _: KW_ONLY
     # Aligned to the right.
@@ -69,7 +70,7 @@ class Column(Generic[Item]):
     wide: bool = False
 
     def format_cell(self, item: Item) -> str:
-        """Return the cell of an item. None and an empty text are shown as `-`."""
+        """Return the cell text for an item. None and empty strings are shown as `-`."""
         value = self.field(item) if callable(self.field) else attrgetter(self.field or self.label)(item)
         if self.format is not None and value is not None:
             value = self.format(value)
@@ -100,21 +101,21 @@ class Output:
 
     @property
     def json(self) -> bool:
-        """Whether everything is printed as JSON lines, also messages and progress."""
+        """Whether all output, including messages and progress, is printed as JSON lines."""
         return self.output_format == "json"
 
     @property
     def structured(self) -> bool:
-        """Whether results are printed for programs, as JSON or YAML."""
+        """Whether results are printed in a machine-readable format (JSON or YAML)."""
         return self.output_format in ("json", "yaml")
 
     @property
     def animated(self) -> bool:
-        """Whether progress needs no lines between the messages: it is a bar, or JSON."""
+        """Whether progress is shown as a bar or as JSON, rather than as text lines between the messages."""
         return self.json or self._err.isatty()
 
     def announce_target(self, context: str, addresses: str) -> None:
-        """Name the cluster that the command will change. As JSON, the result has it as `announce_target`."""
+        """Print which cluster the command will modify. JSON and YAML results include it in the `target` field."""
         self._target = {"target": {"context": context or None, "addresses": addresses}}
         if not self.json:
             first, comma, _ = addresses.partition(",")
@@ -128,14 +129,17 @@ class Output:
         return redirected
 
     def print_result(self, result: object, text: str, /, **extra: object) -> None:
-        """Print the result of a command: `text` for people, or `result` with the `extra` fields as JSON or YAML.
+        """Print a command's result: `text` in text mode, or `result` plus the `extra` fields as JSON or YAML.
 
-        `result` is a message of the protocol, a dataclass or a dict. They may contain each other: see `to_json_form`.
+        `result` is a protobuf message, a dataclass or a dict, and these may be nested: see `to_json_form`.
         """
-        self.print_item("result", _convert_to_json(result) | extra | self._target if self.structured else {}, text)
+        json_form: dict[str, Any] = {}
+        if self.structured:
+            json_form = _convert_to_json(result) | extra | self._target
+        self.print_item("result", json_form, text)
 
     def print_item(self, kind: str, json_form: Mapping[str, Any], text: str) -> None:
-        """Print one part of a result with many parts: `json_form` as an object of the type `kind`, or `text`."""
+        """Print one item of a multi-part result: `text` in text mode, or else `json_form` with `kind` as its type."""
         if self.structured:
             self.print_document({"type": kind, **json_form})
         else:
@@ -160,31 +164,34 @@ class Output:
     ) -> None:
         """Print a table with a row for each item, or `result` with the `extra` fields as JSON or YAML.
 
-        Put long texts last: on a terminal, the last column is cut to its width, except with `--output wide`.
+        Put the column with the longest values last. On a terminal, that column is truncated to fit the screen, except
+        with `--output wide`.
         """
         if self.structured:
             self.print_result(result, "", **extra)
             return
+
         columns = [column for column in columns if self.output_format == "wide" or not column.wide]
         lines = [[column.label.upper() for column in columns]]
         lines += [[column.format_cell(item) for column in columns] for item in items]
         widths = [max(map(measure_width, cells)) for cells in zip(*lines, strict=True)]
-        # An id or a name that is cut is useless, so only the last column is cut.
+
+        # A truncated id or name is useless, so only the last column is truncated.
         last_column_width = None
         if self.output_format == "text" and self._out.isatty():
-            last_column_width = max(
-                shutil.get_terminal_size().columns - sum(widths[:-1]) - 2 * len(widths[:-1]), _MIN_CELL_WIDTH
-            )
+            used_width = sum(width + len(_COLUMN_SEPARATOR) for width in widths[:-1])
+            last_column_width = max(shutil.get_terminal_size().columns - used_width, _MIN_CELL_WIDTH)
+
         for *cells, last_cell in lines:
             cells.append(last_cell if last_column_width is None else truncate_cell(last_cell, last_column_width, "…"))
             aligned = (
                 pad_cell(cell, width, align_right=column.right)
                 for cell, width, column in zip(cells, widths, columns, strict=True)
             )
-            click.echo("  ".join(aligned).rstrip(), file=self._out)
+            click.echo(_COLUMN_SEPARATOR.join(aligned).rstrip(), file=self._out)
 
     def format_past_time(self, unix_ms: int, zone: tzinfo | None = None) -> str:
-        """Return a cell for a past time: `3 h ago`, or the time itself with `--output wide`; `never` for 0."""
+        """Format a past time as an age such as `3 h ago`, or as a timestamp with `--output wide`. 0 means `never`."""
         if not unix_ms:
             return "never"
         return format_age(clock_ms() - unix_ms) if self.output_format == "text" else format_time(unix_ms, zone)
@@ -201,17 +208,17 @@ class Output:
             click.echo(escape_control_characters(_wrap_for_terminal(text, self._err)), file=self._err)
 
     def confirm_change(self, describe_change: Callable[[], str]) -> None:
-        """Tell the user what a command will destroy, and ask whether to continue. After `--yes`, do nothing.
+        """Show what a command will destroy, and ask whether to continue. `--yes` skips the prompt.
 
-        The question goes to standard error, so that standard output has only the result, also as JSON.
+        The prompt goes to standard error, even in JSON mode, so that it is not mixed with the result.
 
         Args:
-            describe_change: returns what will be lost, such as `This deletes 12 records.` Details may follow in further
-                lines. An empty text means that nothing will be lost, and no question is necessary.
+            describe_change: returns a summary of the loss, such as `This deletes 12 records.`, optionally followed by
+                lines with details. An empty string means that nothing will be lost, so the prompt is skipped.
 
         Raises:
-            ConfirmationRequired: there is no terminal to ask on.
-            click.Abort: the answer is not yes.
+            ConfirmationRequired: there is no terminal for the prompt.
+            click.Abort: the user declined.
         """
         if self.confirmed:
             return
@@ -219,15 +226,16 @@ class Output:
         if not text:
             return
         if not (sys.stdin and sys.stdin.isatty() and self._err.isatty()):
-            # Imported here, because the errors import gRPC, and `quiesce --help` must be quick.
+            # Imported here, because the error classes import gRPC, and `quiesce --help` must be fast.
             from quiesce import reasons
 
             raise reasons.confirmation_required(loss=text.partition("\n")[0])
+
         click.echo(escape_control_characters(text), file=self._err)
         try:
             agreed = click.confirm("Continue?", err=True)
         except click.Abort:
-            # Ctrl-C leaves the cursor after the question.
+            # Ctrl-C leaves the cursor on the prompt line.
             click.echo(file=self._err)
             agreed = False
         if not agreed:
@@ -236,32 +244,34 @@ class Output:
 
     @staticmethod
     def prompt_user_name() -> str:
-        """Ask for the name of a user.
+        """Prompt for a user name.
 
         Raises:
-            click.UsageError: there is no terminal to ask on.
+            click.UsageError: there is no terminal for the prompt.
         """
         if not (sys.stdin and sys.stdin.isatty()):
-            raise click.UsageError("There is no terminal to ask for the user on. Add the name to the command.")
+            raise click.UsageError("Cannot prompt for a user name without a terminal. Specify it on the command line.")
         return str(click.prompt("User", err=True))
 
     @staticmethod
     def prompt_password(question: str, *, confirm: bool = False) -> str:
-        """Ask the user for a password, which stays invisible. With `confirm`, ask twice.
+        """Prompt for a password without echoing it. With `confirm`, ask twice.
 
         Raises:
-            click.UsageError: there is no terminal to ask on.
+            click.UsageError: there is no terminal for the prompt.
         """
         if not can_prompt_password():
-            raise click.UsageError("There is no terminal to ask for a password on. Use --password-file.")
+            raise click.UsageError("Cannot prompt for a password without a terminal. Use --password-file.")
         return str(click.prompt(question, hide_input=True, confirmation_prompt=confirm, err=True))
 
     @contextmanager
     def show_progress(self, title: str, *, total: int | None = None, unit: str = "") -> Iterator[ProgressDisplay]:
-        """Show the progress of a long operation while the block runs.
+        """Show the progress of a long operation while the `with` block runs.
+
+        Progress appears as JSON lines in JSON mode, as a bar on a terminal, and as periodic text lines otherwise.
 
         Args:
-            title: the name of the operation, also in the JSON lines.
+            title: the name of the operation, which also appears in the JSON lines.
             total: the total number of units, if it is already known.
             unit: what is counted, such as records or pages. `bytes` are shown as KiB, MiB and so on.
         """
@@ -311,13 +321,13 @@ class Output:
         )
 
 
-# Text lines are read in a log. JSON lines come more often, because a program may draw them.
+# Text progress lines usually end up in a log. JSON lines are more frequent, because a program may display them live.
 LINE_INTERVAL_S = 5.0
 JSON_INTERVAL_S = 0.5
 
 
 class ProgressDisplay(Protocol):
-    """A long operation whose progress is shown."""
+    """Receives progress updates from a long operation and displays them."""
 
     def update(self, done: int, total: int | None = None, **details: object) -> None:
         """Report the progress.
@@ -325,12 +335,12 @@ class ProgressDisplay(Protocol):
         Args:
             done: the number of units done since the start, not since the last call.
             total: the total number of units, once it is known.
-            **details: further values to show.
+            **details: additional values to show.
         """
 
 
 def can_prompt_password() -> bool:
-    """Whether there is a terminal for `getpass`. It prefers /dev/tty, because standard input may be a file."""
+    """Return whether `getpass` can prompt. It prefers /dev/tty, so it works even if standard input is redirected."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -346,16 +356,16 @@ def _wrap_for_terminal(text: str, stream: IO[str]) -> str:
 
 
 def wrap_sentences(line: str, width: int) -> str:
-    """Break a line of sentences between words, because a terminal breaks it anywhere.
+    """Wrap a line of prose at word boundaries, because the terminal would break it in the middle of a word.
 
-    A line that does not begin like a sentence or an error stays as it is: it may be a command, or data.
+    A line that does not start like a sentence or an error is left unchanged, because it may be a command or data.
     """
     if measure_width(line) <= width or not (line[0].isupper() or line.startswith("quiesce: ")):
         return line
     first_word, *words = _WORD.findall(line)
     lines = [first_word]
     for word in words:
-        # A word that fits in no line stays beside its label.
+        # A word that is wider than the terminal gains nothing from a line break, so keep it next to its label.
         if measure_width(lines[-1] + word) <= width or measure_width(word) > width:
             lines[-1] += word
         else:
@@ -364,23 +374,23 @@ def wrap_sentences(line: str, width: int) -> str:
 
 
 def measure_width(text: str) -> int:
-    """Return how many columns of a terminal a text takes: two for a CJK character, none for a combining accent."""
+    """Return a string's width in terminal columns. A CJK character takes two, and a combining accent takes none."""
     if text.isascii():
         return len(text)
-    # Late, because most commands print ASCII only, and should start quickly.
+    # Imported here, because most commands print only ASCII and should start quickly.
     from rich.cells import cell_len
 
     return cell_len(text)
 
 
 def pad_cell(text: str, width: int, *, align_right: bool) -> str:
-    """Return a text with the spaces that make it `width` columns wide."""
+    """Pad a string with spaces to `width` terminal columns."""
     padding = " " * (width - measure_width(text))
     return padding + text if align_right else text + padding
 
 
 def truncate_cell(text: str, width: int, ellipsis: str) -> str:
-    """Return a text of at most `width` columns. If it had to be cut, it ends with `ellipsis`."""
+    """Truncate a string to at most `width` terminal columns, marking the truncation with `ellipsis`."""
     if measure_width(text) <= width:
         return text
     from rich.cells import set_cell_size
@@ -407,12 +417,12 @@ def _format_yaml(json_form: Mapping[str, Any]) -> str:
         return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=not escaped, width=sys.maxsize))
 
     text = dump_yaml(escaped=False)
-    # YAML regards some characters as printable that change a terminal, such as those that reverse a text.
+    # YAML does not escape all characters that affect a terminal, for example right-to-left overrides.
     return text if text == escape_control_characters(text) else dump_yaml(escaped=True)
 
 
 class _ThrottledProgress(Generic[Item]):
-    """Shows the first state, then the latest state at each interval, and the last state. `write` prints one."""
+    """Rate-limited progress output. Emits the first update, at most one update per interval, and the final state."""
 
     _interval_s: float
 
@@ -470,21 +480,22 @@ class LineProgress(_ThrottledProgress[str]):
     _interval_s = LINE_INTERVAL_S
 
     def _emit_progress(self, elapsed_s: float) -> None:
-        def format_with_unit(value: float) -> str:
-            return format_amount(value, self._unit)
-
-        # Bytes have their unit in each number, and other units stand once after the total.
-        done = format_amount(self._done, self._unit if self._unit == "bytes" or not self._total else "")
-        parts = [f"{self._title}: {done}"]
+        # Byte sizes repeat the unit ("1 MiB of 2 GiB"). Other units appear only once ("1 of 20 pages").
+        done_unit = self._unit if self._unit == "bytes" or not self._total else ""
+        summary = f"{self._title}: {format_amount(self._done, done_unit)}"
         if self._total:
-            parts.append(f"of {format_with_unit(self._total)} ({self._done / self._total:.0%})")
+            summary += f" of {format_amount(self._total, self._unit)} ({self._done / self._total:.0%})"
+
+        parts = [summary]
+        rate = self._rate.estimate_rate(self._started_s + elapsed_s) or 0.0
         # A lower rate would be shown as 0.
-        if (rate := self._rate.estimate_rate(self._started_s + elapsed_s) or 0.0) >= 1:
-            parts.append(f"at {format_with_unit(rate)}/s")
-        if (remaining_s := self._estimate_remaining_s(elapsed_s)) is not None and remaining_s > 0:
+        if rate >= 1:
+            parts.append(f"at {format_amount(rate, self._unit)}/s")
+        remaining_s = self._estimate_remaining_s(elapsed_s)
+        if remaining_s is not None and remaining_s > 0:
             parts.append(f"{format_duration(round(remaining_s))} left")
         parts += format_progress_details(self._details)
-        self._write(", ".join([" ".join(parts[:2]), *parts[2:]]) if self._total else ", ".join(parts))
+        self._write(", ".join(parts))
 
 
 class JsonProgress(_ThrottledProgress[Mapping[str, Any]]):
@@ -493,6 +504,7 @@ class JsonProgress(_ThrottledProgress[Mapping[str, Any]]):
     _interval_s = JSON_INTERVAL_S
 
     def _emit_progress(self, elapsed_s: float) -> None:
+        remaining_s = self._estimate_remaining_s(elapsed_s)
         line = {
             "type": "progress",
             "title": self._title,
@@ -500,13 +512,13 @@ class JsonProgress(_ThrottledProgress[Mapping[str, Any]]):
             "total": self._total,
             "unit": self._unit,
             "elapsed_s": round(elapsed_s, 3),
-            "left_s": None if (remaining_s := self._estimate_remaining_s(elapsed_s)) is None else round(remaining_s, 3),
+            "left_s": None if remaining_s is None else round(remaining_s, 3),
         }
         self._write({**line, **self._details})
 
 
 class StagedProgress:
-    """The progress of an operation with several stages: one bar after another, until `stack` closes."""
+    """Shows a separate progress bar for each stage of an operation. The last bar is closed when `stack` closes."""
 
     def __init__(self, output: Output, stack: ExitStack) -> None:
         self._output = output
@@ -516,7 +528,7 @@ class StagedProgress:
         self.title = ""
 
     def show_stage(self, title: str, done: int, total: int | None = None, unit: str = "", **details: object) -> None:
-        """Show the progress of the stage with this title. The bar of another stage is completed."""
+        """Update the progress of the stage `title`. If this is a new stage, complete the previous bar first."""
         if self._bar is None or title != self.title:
             self.complete()
             progress = self._output.show_progress(title, total=total, unit=unit)
@@ -526,13 +538,13 @@ class StagedProgress:
         self._total = total
 
     def complete(self) -> None:
-        """End the current bar at its total, because the last progress of a stage may not have been sent."""
+        """Set the current bar to 100% and close it, because a stage's final update may never have been sent."""
         if self._bar is not None and self._total:
             self._bar.update(self._total, self._total)
         self.close()
 
     def close(self) -> None:
-        """End the current bar."""
+        """Close the current bar."""
         self._bars.close()
         self._bar = None
         self.title = ""

@@ -1,4 +1,8 @@
-"""The options of `quiesce recover` that select a part of a database, and how parts and undos are shown."""
+"""Options and output for partial recoveries and undos.
+
+A "part" is a subset of a database, selected with `quiesce recover --class` or `--record`. `quiesce undo` produces the
+same kind of report (`PartReport`), so its plans and results are also formatted here.
+"""
 
 from __future__ import annotations
 
@@ -25,50 +29,66 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.options import COUNT, Decorated, ParsedValue
 
-NOT_ATOMIC = "This takes several writes, so it is not atomic: clients will see the records change in steps."
-# A line of a plan shows so much of a record that appears or goes. JSON has more.
+NOT_ATOMIC = "This requires several writes, so it is not atomic: clients can see partially applied changes."
+# In text output, the fields of a recreated or deleted record are truncated to this length. JSON output shows more.
 _WHOLE_RECORD_CHARACTERS = 100
 
 
 def _parse_record_id(text: str) -> RID:
-    # A shell takes an unquoted `#` for the start of a comment, so it may be left out.
+    # The `#` is optional, because a shell treats an unquoted `#` as the start of a comment.
     try:
         rid = RID("#" + text.removeprefix("#"))
     except InvalidRequest:
         rid = None
     if rid is None or min(rid.parts) < 0:
-        raise ValueError(f"`{text}` is not a record id; an example is '#12:3'")
+        raise ValueError(f"`{text}` is not a record id; expected a value such as '#12:3'")
     return rid
 
 
 RECORD_ID = ParsedValue("id", _parse_record_id)
 ON_CONFLICT = click.Choice(["fail", "skip", "overwrite"])
-add_steps_option = click.option("--allow-steps", is_flag=True, help="Write in steps if clients prevent one write.")
+add_steps_option = click.option(
+    "--allow-steps",
+    is_flag=True,
+    help="Apply the changes in several transactions if concurrent updates prevent a single atomic write.",
+)
 
 
 def add_part_options(command: Decorated) -> Decorated:
-    """Add the options that `parse_part_options` takes."""
+    """Add the options for recovering only part of a database. `parse_part_options` validates their values."""
     options = (
         click.option(
-            "--class", "classes", multiple=True, metavar="NAME",
-            help="Only this class and its sub-classes, even if dropped. Repeatable.",
+            "--class",
+            "classes",
+            multiple=True,
+            metavar="NAME",
+            help="Recover only this class and its subclasses, even if they were dropped. Can be repeated.",
         ),
         click.option(
-            "--where", metavar="CONDITION", help="Only its records that met this SQL condition in the snapshot."
+            "--where",
+            metavar="CONDITION",
+            help="With --class, recover only records that match this SQL condition in the snapshot.",
         ),
         click.option(
-            "--record", "records", type=RECORD_ID, multiple=True,
-            help="Only this record, like '#12:3'. Repeatable.",
+            "--record",
+            "records",
+            type=RECORD_ID,
+            multiple=True,
+            help="Recover only the record with this id, such as '#12:3'. Can be repeated.",
         ),
         click.option(
-            "--with-links", type=COUNT, metavar="DEPTH", help="Also the missing records that they link to."
+            "--with-links",
+            type=COUNT,
+            metavar="DEPTH",
+            help="Also recover missing records that the selected records link to, up to DEPTH links away.",
         ),
         click.option(
-            "--on-conflict", type=ON_CONFLICT,
-            help="Rule for conflicts.  [default: fail]",
+            "--on-conflict",
+            type=ON_CONFLICT,
+            help="How to handle records that conflict with the live data.  [default: fail]",
         ),
         add_steps_option,
-    )  # fmt: skip
+    )
     for option in reversed(options):
         command = option(command)
     return command
@@ -82,17 +102,22 @@ def parse_part_options(
     on_conflict: str | None,
     **other_options: Any,
 ) -> dict[str, Any]:
-    """Return all options of the command as the arguments of `Recoveries.run`."""
+    """Validate the options of `quiesce recover`, and return them as keyword arguments for `Recoveries.run`.
+
+    Without --class or --record, the whole database is recovered, and options for partial recovery are rejected.
+    """
     if where is not None and not (classes and where.strip()):
-        raise click.UsageError("--where needs a condition, and --class for the records that it is tested on.")
+        raise click.UsageError("--where requires --class and a non-empty condition.")
     if not classes and not records:
         if with_links is not None or on_conflict is not None or other_options["allow_steps"]:
             raise click.UsageError(
-                "--allow-steps, --with-links and --on-conflict are for a part. Add --class or --record."
+                "--allow-steps, --with-links and --on-conflict apply only to partial recovery. Add --class or --record."
             )
         return other_options
     if other_options["replace"]:
-        raise click.UsageError("--replace is for a whole database. For a part, use --on-conflict overwrite.")
+        raise click.UsageError(
+            "--replace applies only to a whole database. With --class or --record, use --on-conflict overwrite."
+        )
     return {
         **other_options,
         "classes": classes,
@@ -104,18 +129,25 @@ def parse_part_options(
 
 
 def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: bool) -> list[str]:
-    """Return a text for each changed field. `is_whole`: the record appears or goes, so each has one value."""
-    texts = [
-        f"{field.name}: {field.before or field.after}"
-        if is_whole
-        else f"{field.name}: {field.before or '(nothing)'} -> {field.after or '(nothing)'}"
-        for field in record.fields
-    ]
-    return [*texts, f"and {format_amount(record.more_fields, 'more fields')}"] if record.more_fields else texts
+    """Describe each changed field as `name: old -> new`.
+
+    Set `is_whole` if the whole record is created or deleted. Each field is then shown with its only value.
+    """
+    changes = []
+    for field in record.fields:
+        if is_whole:
+            changes.append(f"{field.name}: {field.before or field.after}")
+        else:
+            before = field.before or "(nothing)"
+            after = field.after or "(nothing)"
+            changes.append(f"{field.name}: {before} -> {after}")
+    if record.more_fields:
+        changes.append(f"and {format_amount(record.more_fields, 'more fields')}")
+    return changes
 
 
 def format_planned_record(record: PlannedRecord) -> str:
-    """Return a change of a dry run as one line."""
+    """Describe the planned change to one record in a single line."""
     is_whole = record.action in (RECORD_ACTION_PUT_BACK, RECORD_ACTION_DELETE)
     fields = ", ".join(format_field_changes(record, is_whole=is_whole))
     if is_whole and len(fields) > _WHOLE_RECORD_CHARACTERS:
@@ -126,40 +158,51 @@ def format_planned_record(record: PlannedRecord) -> str:
 
 
 def changes_anything(part: PartReport) -> bool:
-    """Return whether the recovery of a part writes records, or creates classes."""
+    """Return whether a partial recovery writes any records or creates any classes."""
     return any((part.put_back, part.overwritten, part.relinked, part.reverted, part.deleted, part.created_class_count))
 
 
 def format_source(request: RecoverRequest) -> str:
     """Return where the records of a recovery come from, such as `from snapshot ID`."""
-    return (
-        f"from {format_point(request.point)}" if request.HasField("point") else f"from snapshot {request.snapshot_id}"
-    )
+    if request.HasField("point"):
+        return f"from {format_point(request.point)}"
+    return f"from snapshot {request.snapshot_id}"
 
 
 def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
-    """Return what the recovery of a part would do, or has done. The first line has all that a user must know."""
+    """Describe the result of a partial recovery or an undo, or its plan if the job is a dry run.
+
+    A partial recovery restores selected classes or records instead of a whole database. The first line is a complete
+    summary that can be shown on its own. With `lists_skipped`, skipped records are also listed individually.
+    """
     request = job.recovery.request
-    part = job.recovery.report.part
-    lines = _describe_undo(job) if request.HasField("undo") else _describe_selection(job)
-    if job.recovery.report.records and not request.dry_run:
-        lines.insert(1, "It took one atomic write." if part.atomic else "It was written in steps, not atomically.")
-    elif job.recovery.report.records and not part.atomic:
+    report = job.recovery.report
+    part = report.part
+    is_undo = request.HasField("undo")
+
+    lines = _describe_undo(job) if is_undo else _describe_selection(job)
+    if report.records and not request.dry_run:
+        manner = "in one atomic write" if part.atomic else "in steps, not atomically"
+        lines.insert(1, f"The changes were applied {manner}.")
+    elif report.records and not part.atomic:
         lines[0] += f" {NOT_ATOMIC}"
+
     if job.attempts > 1:
-        lines.append("The job was interrupted. These numbers are those of its last attempt.")
+        lines.append("The job was interrupted and restarted. These numbers cover only its last attempt.")
     if part.skipped:
         lines.append(f"Skipped because of conflicts: {format_amount(part.skipped, 'records')}.")
     if lists_skipped:
         lines += map(format_planned_record, part.skipped_records)
-        if unlisted_count := part.skipped + part.omitted - len(part.skipped_records):
-            lines.append(f"And {unlisted_count:,} more. The same command with `--dry-run` lists all.")
-    if request.HasField("undo") and (statement_id := job.recovery.report.statement_id):
-        lines.append(f"To undo this: quiesce undo {format_statement_id(statement_id)}")
+        unlisted_count = part.skipped + part.omitted - len(part.skipped_records)
+        if unlisted_count:
+            lines.append(f"And {unlisted_count:,} more. Rerun the command with `--dry-run` to list them all.")
+    if is_undo and report.statement_id:
+        lines.append(f"To undo this: quiesce undo {format_statement_id(report.statement_id)}")
     return "\n".join(lines)
 
 
 def _describe_selection(job: Job) -> list[str]:
+    """Return a summary line for the recovery of selected classes or records, followed by any remarks."""
     request = job.recovery.request
     part = job.recovery.report.part
     source = f"`{job.recovery.report.database}` {format_source(request)}"
@@ -170,76 +213,104 @@ def _describe_selection(job: Job) -> list[str]:
             f"Nothing to recover in {source}: {format_amount(part.selected, 'records')} selected, none changed."
         )
     else:
-        counts = ((part.put_back, "put back"), (part.overwritten, "overwritten"), (part.relinked, "relinked"))
-        changes = [f"{count:,} {action}" for count, action in counts if count]
-        first_line = (
-            f"{'This recovers' if request.dry_run else 'Recovered'} "
-            f"{format_amount(job.recovery.report.records, 'records')} of {source}"
-            + (f": {', '.join(changes)}." if changes else ".")
-        )
+        verb = "This recovers" if request.dry_run else "Recovered"
+        summary = f"{verb} {format_amount(job.recovery.report.records, 'records')} of {source}"
+        counts = _format_counts({"put back": part.put_back, "overwritten": part.overwritten, "relinked": part.relinked})
+        first_line = f"{summary}: {counts}." if counts else f"{summary}."
     return [first_line, *_list_remarks(part)]
 
 
+def _format_counts(counts_by_action: dict[str, int]) -> str:
+    """Return a string such as `3 put back, 1 relinked`, omitting zero counts."""
+    return ", ".join(f"{count:,} {action}" for action, count in counts_by_action.items() if count)
+
+
 def _list_remarks(part: PartReport) -> list[str]:
+    """Return the notices and warnings that follow the summary when selected classes or records are recovered."""
     remarks = []
     if part.created_class_count:
         unnamed_count = part.created_class_count - len(part.created_classes)
-        names = ", ".join(part.created_classes) + (f", and {unnamed_count:,} more" if unnamed_count else "")
-        remarks.append(f"Dropped classes that come back, with their properties and indexes: {names}.")
+        names = ", ".join(part.created_classes)
+        if unnamed_count:
+            names += f", and {unnamed_count:,} more"
+        remarks.append(f"These dropped classes are recreated with their properties and indexes: {names}.")
     if part.written_since:
         records = format_amount(part.written_since, "records")
-        remarks.append(f"This continues an unfinished recovery. The changes since then stay, in {records}.")
+        remarks.append(f"This continues an unfinished recovery. Changes made to {records} since then are kept.")
     if part.omitted:
         remarks.append(
-            f"Warning: {format_amount(part.omitted, 'edges')} omitted, to leave no edge broken. If the other end is "
-            "missing, `--with-links 1` brings it back."
+            f"Warning: {format_amount(part.omitted, 'edges')} omitted to avoid broken edges. If the vertex at the "
+            "other end is missing, use `--with-links 1` to recover it."
         )
     if part.dangling_links:
         remarks.append(
-            f"Warning: {format_amount(part.dangling_links, 'links')} to missing records. `--with-links DEPTH` brings "
-            "back those that the snapshot has."
+            f"Warning: {format_amount(part.dangling_links, 'links')} to missing records. Use `--with-links DEPTH` to "
+            "recover these records too, if they exist in the snapshot."
         )
     return remarks
 
 
 def _describe_undo(job: Job) -> list[str]:
+    """Return the summary of an undo job or its dry run, followed by warnings about skipped and later changes."""
     request = job.recovery.request
     part = job.recovery.report.part
-    undo = job.recovery.request.undo.resolved
-    total = undo.total
-    is_single = len(undo.ids) == 1
-    subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
-    subject += f" in `{total.database}`"
-    counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
-    changes = ", ".join(f"{count:,} {action}" for action, count in counts.items() if count)
-    changes = format_amount(job.recovery.report.records, "records") + (f" ({changes})" if changes else "")
-    if not (job.recovery.report.records or job.recovery.report.statement_id):
-        lines = [f"Nothing {'can be undone' if part.skipped else 'to undo'} of {subject}."]
-    elif request.dry_run:
-        first = format_time(total.first_ms)
-        last = format_time(total.last_ms)
-        time = f"The statement is of {first}" if is_single else f"The statements are from {first} to {last}"
-        author = f", by {total.user}" if total.user else ""
-        lines = [f"This undoes {subject}, and changes {changes}.", f"{time}{author}."]
-    else:
-        lines = [f"Undid {subject}, and changed {changes}."]
-    if undo.schema_ids:
-        lines.append(f"Skipped changes of the schema: {', '.join(map(format_statement_id, undo.schema_ids))}.")
+    lines = _summarise_undo(job)
+
+    if schema_ids := request.undo.resolved.schema_ids:
+        lines.append(f"Skipped schema changes: {', '.join(map(format_statement_id, schema_ids))}.")
     if part.overwritten:
-        lines.append(f"Warning: later writes are lost in {format_amount(part.overwritten, 'records')}.")
+        lines.append(f"Warning: later writes to {format_amount(part.overwritten, 'records')} are lost.")
     if part.dangling_links:
         lines.append(f"Warning: {format_amount(part.dangling_links, 'links')} to missing records.")
     if part.written_since or part.others_written_since:
-        others = f"{'at least ' * (part.others_written_since >= UNDO_OTHER_RECORDS)}{part.others_written_since:,}"
-        lines.append(
-            f"Records written later: {part.written_since:,} of these{f', and {others} elsewhere' * request.dry_run}. "
-            "Values that were computed from wrong ones stay wrong."
-        )
+        counts = f"{part.written_since:,} of the affected records"
+        # Only a dry run counts the other records of the database, and it stops counting at a limit.
+        if request.dry_run:
+            qualifier = "at least " if part.others_written_since >= UNDO_OTHER_RECORDS else ""
+            counts += f", and {qualifier}{format_amount(part.others_written_since, 'other records')}"
+        lines.append(f"Modified since then: {counts}. Undo does not correct values derived from the wrong data.")
     return lines
 
 
+def _summarise_undo(job: Job) -> list[str]:
+    """Return a line with the statements that an undo job reverts and the number of records that it changes.
+
+    A dry run gets a second line that shows when the statements ran, and as which user.
+    """
+    request = job.recovery.request
+    report = job.recovery.report
+    part = report.part
+    undo = request.undo.resolved
+    # `total` summarises all the statements to undo.
+    total = undo.total
+    is_single = len(undo.ids) == 1
+
+    subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
+    subject += f" in `{total.database}`"
+    if not report.records and not report.statement_id:
+        outcome = "Nothing can be undone" if part.skipped else "Nothing to undo"
+        return [f"{outcome} for {subject}."]
+
+    changes = format_amount(report.records, "records")
+    counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
+    if breakdown := _format_counts(counts):
+        changes += f" ({breakdown})"
+    if not request.dry_run:
+        return [f"Undid {subject}, and changed {changes}."]
+
+    if is_single:
+        origin = f"The statement ran at {format_time(total.first_ms)}"
+    else:
+        origin = f"The statements ran from {format_time(total.first_ms)} to {format_time(total.last_ms)}"
+    if total.user:
+        origin += f", as user {total.user}"
+    return [f"This undoes {subject}, and changes {changes}.", f"{origin}."]
+
+
 def format_selection(selection: RecoverySelection) -> str:
-    """Return a part in one line. The text is empty for a whole database."""
-    classes = ", ".join(selection.classes) + (f" where {selection.where}" if selection.where else "")
+    """Describe the selected classes and records in one line. Return an empty string for a whole database."""
+    classes = ", ".join(selection.classes)
+    if selection.where:
+        classes += f" where {selection.where}"
     records = format_amount(len(selection.records), "record ids") if selection.records else ""
     return escape_to_single_line("; ".join(filter(None, (classes, records))))

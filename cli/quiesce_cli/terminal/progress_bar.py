@@ -27,17 +27,18 @@ class _AmountColumn(ProgressColumn):
         self._unit = unit
 
     def render(self, task: Task) -> Text:
-        # Bytes have their unit in each number, and other units stand once after the total.
+        # Byte sizes repeat the unit ("1 MiB/2 GiB"). Other units appear only once ("1/20 pages").
         unit = self._unit if self._unit == "bytes" else ""
         text = f"{format_amount(task.completed, unit)}/" if task.total else ""
         text += format_amount(task.total or task.completed, self._unit)
-        if (rate := task.fields["rate"] or 0.0) >= 1:
+        rate = task.fields["rate"] or 0.0
+        if rate >= 1:
             text += f", {format_amount(rate, unit)}/s"
         return Text(text)
 
 
 class _TimeColumn(ProgressColumn):
-    """The remaining time, and at the end the time that the work has taken."""
+    """The remaining time, or the elapsed time once the task has finished."""
 
     def render(self, task: Task) -> Text:
         seconds = task.finished_time if task.finished else task.fields["remaining_s"]
@@ -48,7 +49,7 @@ class _TimeColumn(ProgressColumn):
 
 @dataclass(frozen=True, slots=True)
 class _FittingDetails:
-    """As many values as fit. A number that is cut would be wrong."""
+    """Renders as many complete values as fit on the line, because a truncated number would be misleading."""
 
     values: list[str]
 
@@ -61,7 +62,7 @@ class _FittingDetails:
 
 
 class _DetailsColumn(ProgressColumn):
-    """Further values. The last ones are left out if the line is full, so that a bar always has one line."""
+    """Additional values. Trailing values that do not fit are omitted, so that the bar never wraps."""
 
     def render(self, task: Task) -> _FittingDetails:
         return _FittingDetails(task.fields["facts"])

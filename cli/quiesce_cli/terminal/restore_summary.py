@@ -1,4 +1,4 @@
-"""What `quiesce restore` reports: the parts of the old cluster that come back, and those that do not."""
+"""The summary that `quiesce restore` prints: which parts of the old cluster are restored, and which are not."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _OWN_FILES = "configuration files, certificates and keys"
 
 @dataclass(frozen=True, slots=True)
 class RestoreOptions:
-    """The options that apply to a restore into directories and to one into waiting nodes."""
+    """The options shared by both kinds of restore: into data directories, and into waiting nodes."""
 
     exclusions: RestoreExclusions
     staging: bool
@@ -32,12 +32,12 @@ class RestoreSummary:
     """The result of a restore, or of its dry run."""
 
     snapshot: Manifest
-    # Describes the restored state. It differs from `snapshot` only after archived changes.
+    # Describes the restored state. It differs from `snapshot` only if archived changes were applied.
     manifest: Manifest
     point: ResolvedTarget | None
     options: RestoreOptions
     plan: RestorePlan
-    # A quorum had finished the restore of a standby earlier, and was promoted since.
+    # True if a quorum already completed this standby restore, and the standby has since been promoted.
     is_promoted: bool = False
 
     def to_json(self) -> dict[str, Any]:
@@ -45,7 +45,7 @@ class RestoreSummary:
         user_table = self._get_user_table()
         return {
             "snapshot_id": self.manifest.snapshot_id,
-            # A dry run merges no changes, and so does not know it.
+            # A dry run does not merge archived changes, so the resulting content id may be unknown.
             "content_id": None if self.manifest.content_id == NO_DIGEST else self.manifest.content_id,
             "point": self.point,
             "dry_run": self.options.dry_run,
@@ -66,7 +66,7 @@ class RestoreSummary:
         return f"{action} {source}: {format_amount(self._count_records(), 'records')}"
 
     def format_lines(self) -> list[str]:
-        """Return the lists of what comes back and what does not, and the warnings."""
+        """Return the lines that list the restored data, the omitted data, and the warnings."""
         restored_parts = [
             f"database `{database.name}`: {format_amount(database.records, 'records')}"
             for database in self._list_databases()
@@ -77,7 +77,7 @@ class RestoreSummary:
             "To be restored:" if self.options.dry_run else "Restored:",
             *(f"  {escape_to_single_line(text)}" for text in restored_parts or ["nothing"]),
             self._format_policies(),
-            f"No backup has the audit log, past jobs, {_OWN_FILES}. `--output json` lists the details.",
+            f"Backups never include the audit log, past jobs, {_OWN_FILES}. Use `--output json` for details.",
             *(f"Left out: {escape_to_single_line(text)}" for text in self._list_omissions()),
             *(f"Warning: {text}" for text in self._list_warnings()),
         ]
@@ -96,63 +96,69 @@ class RestoreSummary:
         return [policy.name for policy in self.snapshot.policies or []]
 
     def _format_policies(self) -> str:
+        """Describe the restored backup policies and how to resume them. For a standby, describe its state instead."""
         if self.is_promoted:
-            return "The standby was promoted meanwhile, so the cluster accepts writes."
+            return "The standby has since been promoted, so the cluster accepts writes."
         if self.options.standby:
             return (
-                "As a standby, the cluster follows the archive, and refuses writes. `quiesce status` shows its lag.\n"
-                "Unless this is a rehearsal, run `quiesce standby expect` on the primary, which then monitors it."
+                "As a standby, the cluster follows the archive and rejects writes. `quiesce status` shows its lag.\n"
+                "Unless this is a test, run `quiesce standby expect` on the primary so that it monitors this standby."
             )
         if self.snapshot.policies is None:
-            return "The snapshot does not contain the policies of the old cluster. Create them again."
+            return "The snapshot does not contain the old cluster's backup policies. You need to recreate them."
         if not self.snapshot.policies:
             return "The old cluster had no policies."
+
         names = escape_to_single_line(", ".join(self._list_policy_names()))
         if self.options.dry_run:
-            return f"Policies to be restored, and paused: {names}."
+            return f"Policies to be restored (paused): {names}."
         resume_commands = (
             f"quiesce policies update {escape_to_single_line(shlex.quote(name))} --resume"
             for name in self._list_policy_names()
         )
         return (
-            f"Policies restored, and paused: {names}.\n"
+            f"Policies restored (paused): {names}.\n"
             f"Check their repositories, then resume them: {' && '.join(resume_commands)}"
         )
 
     def _list_omissions(self) -> list[str]:
-        """Return what this restore lacks, unlike others. Only these lines need an action of the operator."""
+        """List the data that this particular restore omits. Unlike what no backup includes, it may require action."""
         exclusions = self.options.exclusions
         texts = [f"database `{name}` (--without-database)" for name in exclusions.databases]
         texts += [f"index `{name}` (--without-index)" for name in exclusions.indexes]
         if not self.manifest.complete:
-            texts.append("other databases of the old cluster: the backup had selected these")
+            texts.append("the old cluster's other databases, because the backup included only selected databases")
         if self.manifest.user_table is not None and not self.plan.with_users:
             reason = "staging" if self.plan.staging else "--without-users"
             texts.append(
                 f"users, with their passwords and tokens ({reason}). Create new ones: quiesce users create --help"
             )
         if self.point is not None:
-            texts.append(f"changes of policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}")
+            texts.append(f"policy changes made after the snapshot ({format_time(self.snapshot.log_position.time_ms)})")
         return [*texts, *describe_omissions(self.manifest)]
 
     def _list_warnings(self) -> list[str]:
+        """Return warnings about users who could not be restored, and about revoked credentials that work again."""
         user_table = self._get_user_table()
         if user_table is None:
             return []
         warnings = []
         if user_table.lost_users:
             warnings.append(
-                f"these users are left out: {escape_to_single_line(', '.join(user_table.lost_users))}. Their last "
-                "changes came through a plain repository, which stores no passwords or tokens. Create them again, or "
-                "restore from another encrypted repository."
+                f"these users could not be restored: {escape_to_single_line(', '.join(user_table.lost_users))}. Their "
+                "latest changes passed through an unencrypted repository, which stores no passwords or tokens. "
+                "Recreate the users, or restore from another encrypted repository."
             )
+
+        # Users are restored as of the recovery point if the archive records user changes, or else as of the snapshot.
         snapshot_ms = self.snapshot.log_position.time_ms
-        target = self.options.target
         users_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
+        # No warning is needed if user changes were replayed to the end of the archive, or a standby will follow them.
+        target = self.options.target
         is_end_of_archive = target is not None and target.end and users_ms > snapshot_ms
         if user_table.user_count and not (is_end_of_archive or self.options.standby):
             warnings.append(
-                f"users are as they were at {format_time(users_ms)}. Later revocations are lost: "
+                f"users are restored as of {format_time(users_ms)}. Later revocations are lost: "
                 "revoked tokens, old passwords, and deleted or locked users work again. "
                 "Check `quiesce users` and `quiesce users tokens`."
             )
@@ -160,5 +166,5 @@ class RestoreSummary:
 
 
 def format_user_counts(user_table: UserTableSummary) -> str:
-    """Return a text such as `2 users and 1 token`."""
+    """Return a string such as `2 users and 1 token`."""
     return f"{format_amount(user_table.user_count, 'users')} and {format_amount(user_table.token_count, 'tokens')}"

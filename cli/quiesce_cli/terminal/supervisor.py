@@ -1,4 +1,4 @@
-"""Keeps the child processes of `quiesce up` running, with one task for each, and stops them in order."""
+"""Supervises the daemons of `quiesce up`, with one task each: restarts them when they exit, and stops them in order."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from quiesce_core.daemon.children import describe_exit_code
 COORDINATOR = "coordinator"
 INITIAL_BACKOFF_S = 0.5
 MAX_BACKOFF_S = 30.0
-# After this running time a child counts as healthy, and its next failure counts as the first one.
+# A child that has run for this long is considered healthy, and its restart backoff is reset.
 HEALTHY_AFTER_S = 60.0
 STOP_TIMEOUT_S = 10.0
-# The coordinator stops first: it releases the lease of a running backup, and needs the nodes for that.
+# The coordinator is stopped first, because it needs the nodes to release the lease of a running backup.
 COORDINATOR_GRACE_S = 5.0
 
 
 class Supervisor:
-    """Runs commands, by name, with their output in `<name>.log`. `print_message` prints a message for the user."""
+    """Keeps named commands running. Each logs to `<name>.log`, and exits are reported through `print_message`."""
 
     def __init__(
         self, commands: Mapping[str, Sequence[str]], log_directory: Path, print_message: Callable[[str], None]
@@ -37,17 +37,17 @@ class Supervisor:
 
     @property
     def pids(self) -> dict[str, int]:
-        """The process ids of the running processes by their names."""
+        """Maps the name of each running child to its process id."""
         return {name: child.pid for name, child in self._running.items()}
 
     def stop(self) -> None:
-        """Stop all processes. A second call kills them at once."""
+        """Request a graceful stop of all children. A second call kills them immediately."""
         if self._stop_requested.is_set():
             self._signal_children(signal.SIGKILL)
         self._stop_requested.set()
 
     async def run(self) -> None:
-        """Run the children until all of them have ended, and none will be started again."""
+        """Run the children until all have exited and none will be restarted."""
         child_tasks = {name: asyncio.create_task(self._keep_running(name)) for name in self._commands}
         stop_task = asyncio.create_task(self._stop_on_request(child_tasks))
         try:
@@ -57,39 +57,44 @@ class Supervisor:
                 task.cancel()
 
     async def _keep_running(self, name: str) -> None:
+        """Run one child, and restart it with exponential backoff whenever it exits.
+
+        Return when a stop is requested, or when the child exits with `ExitCode.FINAL`, which means "do not restart".
+        """
         clock = asyncio.get_running_loop().time
         backoff_s = INITIAL_BACKOFF_S
         while not self._stop_requested.is_set():
             started_s = clock()
-            # In their own process groups, the children do not get Ctrl-C: this process stops them in order. They share
-            # its session, because Linux may ignore the idle priority of a worker beyond its session.
-            child = self._running[name] = await ChildCommand.spawn(
+            # A separate process group shields the child from Ctrl-C, so that the supervisor can stop the children in
+            # order. The child stays in our session, because Linux may ignore a worker's idle priority across sessions.
+            child = await ChildCommand.spawn(
                 self._commands[name], log_path=self._log_directory / f"{name}.log", process_group=0
             )
+            self._running[name] = child
             if self._stop_requested.is_set():
-                # The request came during the start.
+                # The stop was requested while the child was being spawned.
                 child.terminate()
             code = await child.wait()
             del self._running[name]
             if self._stop_requested.is_set():
                 return
-            ending = f"{name} {describe_exit_code(code)}"
+
+            exit_text = f"{name} {describe_exit_code(code)}"
             last_line = child.read_last_log_line()
             if code == ExitCode.FINAL:
-                self._print_message(f"{ending}, and will not restart. Last line of its log: {last_line}")
+                self._print_message(f"{exit_text}, and will not restart. Last log line: {last_line}")
                 return
+
             if clock() - started_s >= HEALTHY_AFTER_S:
                 backoff_s = INITIAL_BACKOFF_S
-            self._print_message(
-                f"{ending}; it restarts in {format_duration(backoff_s)}. Last line of its log: {last_line}"
-            )
+            self._print_message(f"{exit_text}; restarting in {format_duration(backoff_s)}. Last log line: {last_line}")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s):
                     await self._stop_requested.wait()
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
     async def _stop_on_request(self, child_tasks: Mapping[str, asyncio.Task[None]]) -> None:
-        """Stop the children after `stop` was called. `run` cancels this when all of them have ended."""
+        """Wait for `stop`, then terminate the children, coordinator first. `run` cancels this once all have exited."""
         await self._stop_requested.wait()
         if COORDINATOR in self._running:
             self._running[COORDINATOR].terminate()

@@ -1,4 +1,4 @@
-"""The recovery window of a repository, for people and for programs."""
+"""Describes a repository's recovery window, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from quiesce_core.snapshot.lineage import Lineage, build_id_selector
 
 
 def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
-    """Return the JSON form and the lines of a window: each timeline, and then the damage."""
+    """Return the JSON form and the text lines for a repository's recovery window.
+
+    Both list every non-empty timeline (one cluster's history), oldest first, and then any missing or damaged objects.
+    """
     rule = LineageRule(window)
     timelines = []
     lines = []
@@ -22,54 +25,79 @@ def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
             result, timeline_lines = _describe_timeline(rule, timeline)
             timelines.append(result)
             lines += timeline_lines
-    damage = [
-        *(f"the manifest of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_manifests)),
-        *(f"objects of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_ids)),
-        *(
-            f"{format_amount(sum(map(len, timeline.outline.lost_numbers)), 'change files')} of {timeline.id}"
-            for timeline in window.timelines.values()
-            if timeline.outline.lost_numbers
-        ),
-    ]
+
+    damage = [f"the manifest of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_manifests)]
+    damage += [f"objects of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_ids)]
+    for timeline in window.timelines.values():
+        if timeline.outline.lost_numbers:
+            lost_count = sum(map(len, timeline.outline.lost_numbers))
+            damage.append(f"{format_amount(lost_count, 'change files')} of {timeline.id}")
     lines += (f"Missing or damaged: {text}." for text in damage)
     return {"timelines": timelines, "damage": damage}, list(map(escape_to_single_line, lines))
 
 
-def _describe_timeline(rule: LineageRule, whole: Timeline) -> tuple[dict[str, Any], list[str]]:
+def _describe_timeline(rule: LineageRule, full_timeline: Timeline) -> tuple[dict[str, Any], list[str]]:
+    """Return the JSON form and the text lines that show what can be restored from one cluster's timeline.
+
+    A timeline is one cluster's history in a repository: its snapshots and archived changes. If a successor cluster
+    took over, commands read the timeline only up to the takeover by default, and `rule` applies that cutoff. Any later
+    periods are listed separately.
+    """
     window = rule.window
-    timeline = rule.cut_timeline(whole)
+    timeline = rule.cut_timeline(full_timeline)
     lineage = Lineage.from_manifest(timeline.snapshots[-1]) if timeline.snapshots else Lineage(timeline.id, "unknown")
+    was_rolled_back = window.is_abandoned(timeline)
     title = f"Cluster {lineage.name}, id {lineage.cluster_id}"
-    title += f", {describe_origin(lineage.ancestors[0])}" if lineage.ancestors else ""
-    title += ", before it was set back" if window.is_left(timeline) else ""
+    if lineage.ancestors:
+        title += f", {describe_origin(lineage.ancestors[0])}"
+    if was_rolled_back:
+        title += ", before it was rolled back"
+
     lines = list(format_periods(timeline.list_periods(), "Recovery window"))
-    if ids := [part.snapshot.snapshot_id for part in timeline.ranges if not part.span]:
-        lines.append(f"Without later changes: {format_amount(len(ids), 'snapshots')}, the newest is {ids[-1]}.")
-    if lost_end := whole.explain_lost_end():
+    standalone_ids = [restorable.snapshot.snapshot_id for restorable in timeline.ranges if not restorable.span]
+    if standalone_ids:
+        snapshots = format_amount(len(standalone_ids), "snapshots")
+        lines.append(f"Without archived changes: {snapshots}, the newest is {standalone_ids[-1]}.")
+    if lost_end := full_timeline.explain_lost_end():
         lines.append(f"The newest writes cannot be restored: {lost_end}.")
-    last = timeline.ranges[-1] if timeline.ranges else None
-    if restore_command := last and format_restore_command(window.repository, last.snapshot, last.end):
+    restore_command = None
+    if timeline.ranges:
+        last_range = timeline.ranges[-1]
+        restore_command = format_restore_command(window.repository, last_range.snapshot, last_range.end)
         lines.append(f"Last good state: {restore_command}")
-    if (takeover := timeline.takeover) is not None:
-        lines.append(f"Cluster {timeline.successor_id} took over at position {takeover.position}.")
-        option = f"--source-cluster {build_id_selector(takeover.cluster_id)}"
-        later = [period for period in whole.list_periods() if period.end_ms >= takeover.time_ms]
-        if later:
-            lines += format_periods(later, f"With {option}")
+    lines += _describe_takeover(timeline, full_timeline)
+
     result = {
         "id": timeline.id,
         "lineage": lineage,
-        "set_back": window.is_left(timeline),
+        "set_back": was_rolled_back,
         "successor_id": timeline.successor_id,
         "periods": [
             {"start": format_rfc3339(period.start_ms), "end": format_rfc3339(period.end_ms), "gap": period.gap}
             for period in timeline.list_periods()
         ],
         "positions": [
-            {"snapshot_id": part.snapshot.snapshot_id, "first": str(part.start), "last": str(part.end)}
-            for part in timeline.ranges
+            {
+                "snapshot_id": restorable.snapshot.snapshot_id,
+                "first": str(restorable.start),
+                "last": str(restorable.end),
+            }
+            for restorable in timeline.ranges
         ],
         "lost_end": lost_end,
         "restore_command": restore_command,
     }
     return result, [f"{title}:", *(f"  {line}" for line in lines)]
+
+
+def _describe_takeover(timeline: Timeline, full_timeline: Timeline) -> list[str]:
+    """Describe where a successor took over, if any, and the later periods that require `--source-cluster`."""
+    takeover = timeline.takeover
+    if takeover is None:
+        return []
+    option = f"--source-cluster {build_id_selector(takeover.cluster_id)}"
+    later_periods = [period for period in full_timeline.list_periods() if period.end_ms >= takeover.time_ms]
+    return [
+        f"Cluster {timeline.successor_id} took over at position {takeover.position}.",
+        *format_periods(later_periods, f"With {option}"),
+    ]

@@ -1,15 +1,16 @@
-"""A status page, OrientDB's HTTP interface and its Studio on a cluster: the process behind `quiesce web`.
+"""The `quiesce web` server, which provides the status page, OrientDB's HTTP interface, Studio, and SQL over gRPC.
 
-Start with `WebServer` in `server.py`. It checks each request, finds its session, and calls the function for its path:
-statements.py runs SQL, documents.py reads and writes records, and databases.py describes, exports and imports
-databases. record_json.py has the format of records. query.py runs SQL for gRPC clients. sessions.py has the log-ins of
-all of them, and authentication.py checks passwords. connections.py counts connections. capacity.py has the fair shares,
-and the memory limit of statements.
+Start with `WebServer` in server.py. It validates each request, finds its session, and dispatches it to a handler.
 
-status.py serves the status page, whose files are in `page`. backups.py collects the data about snapshots and
-repositories. jobs.py lists, starts and cancels backups, and traffic.py has the request rates of the nodes.
-headlines.py decides what the first lines of the page say.
+* OrientDB's interface: statements.py runs SQL, documents.py reads and writes records, and databases.py describes,
+  exports and imports databases. record_json.py implements the JSON format of records.
+* gRPC: query.py runs SQL for gRPC clients.
+* The status page: status.py serves the page, whose static files are in `page`. backups.py collects data about
+  snapshots and repositories, jobs.py lists, starts and cancels backups, and traffic.py charts the nodes' request
+  rates. headlines.py writes the summary at the top of each view.
+* Shared: authentication.py checks passwords, sessions.py tracks sessions and logins, and connections.py limits
+  connections. capacity.py defines the resource pools and the memory limit for statements.
 
-The process is a client of the cluster like any other, and keeps no data. It never answers a request of a foreign page,
-and never sends a traceback.
+The server is an ordinary client of the cluster and stores no data. It never serves data to a cross-site request, and
+never sends a traceback to a client.
 """

@@ -1,6 +1,7 @@
-"""Who sends an HTTP request: its log-in, and its slot among the open requests.
+"""Authenticates HTTP requests, and charges each one to its sender's share of the request pool.
 
-Each request begins as that of a stranger, with a short deadline.
+Every request starts out unauthenticated, with a short deadline. Once its user is known, it gets a longer deadline and
+its connection can no longer be evicted.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from starlette.requests import Request
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotApplied, is_error
-from quiesce.limits import HTTP_IMPORT_EXPORT_S, HTTP_REQUEST_S, HTTP_STRANGER_S, HTTP_WAIT_S
+from quiesce.limits import HTTP_IMPORT_EXPORT_S, HTTP_REQUEST_S, HTTP_UNAUTHENTICATED_S, HTTP_WAIT_S
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_cli.web.connections import HttpConnection
 from quiesce_cli.web.requests import WebSession
@@ -28,33 +29,30 @@ _IMPORT_EXPORT_PATHS = ("/export/", "/import/")
 
 
 class Exchange:
-    """A request from its arrival until its answer is sent. `connection` is None if it has ended already."""
+    """The state of a request until its response is sent. `connection` is None if the connection is already closed."""
 
     def __init__(self, request: Request, connection: HttpConnection | None) -> None:
         self.request = request
         self.connection = connection
         self.host: str = request.client.host if request.client else ""
-        # Releases what the request uses.
+        # Releases the request's resources when it finishes.
         self.cleanup = contextlib.ExitStack()
-        # In the pool of requests. Answers that never wait for the cluster need none.
+        # A slot in the request pool. Requests that never wait for the cluster do not need one.
         self.slot: Slot | None = None
-        self.timeout_s = HTTP_STRANGER_S
+        self.timeout_s = HTTP_UNAUTHENTICATED_S
         self.deadline = asyncio.timeout(self.timeout_s)
 
     def set_timeout(self, timeout_s: int) -> None:
-        """Give the request this many seconds from now on."""
+        """Reset the request's deadline to `timeout_s` seconds from now."""
         self.timeout_s = timeout_s
         self.deadline.reschedule(asyncio.get_running_loop().time() + timeout_s)
 
 
 class Authenticator:
-    """Checks passwords, and counts each request for its user.
+    """Checks passwords and admits requests on behalf of their users.
 
-    Args:
-        client: has the rights of this process. Only strangers and their log-ins use it.
-        cluster: addresses of the cluster's nodes.
-        sessions: keeps the log-ins.
-        capacity: has the slots.
+    `client` uses this process's own credentials, so it only serves logins and requests that need no login. Each user
+    who logs in gets a separate client, which connects to the node addresses in `cluster`.
     """
 
     def __init__(self, client: AsyncClient, cluster: str, sessions: WebSessions, capacity: WebCapacity) -> None:
@@ -66,58 +64,69 @@ class Authenticator:
         self._delays = LogInDelays(time.monotonic)
 
     def admit(self, exchange: Exchange, session: WebSession) -> None:
-        """Count a request for the owner of a session. A user's request gets more time, and keeps its connection.
+        """Charge a request to the session's owner. If authenticated, extend its deadline and protect its connection.
 
         Raises:
-            ServerOverloaded: the owner has used up its share.
+            ServerOverloaded: the owner has too many open requests.
         """
         self._sessions.retain_client(session.client, exchange.cleanup)
         if exchange.slot is not None:
             exchange.slot.release()
         exchange.slot = exchange.cleanup.enter_context(self._capacity.requests.acquire(session.principal))
-        if session.principal.caller_class is not CallerClass.STRANGER:
+        if session.principal.caller_class is not CallerClass.UNAUTHENTICATED:
             if exchange.connection is not None:
                 exchange.connection.protect()
             is_import_or_export = exchange.request.scope["path"].startswith(_IMPORT_EXPORT_PATHS)
             exchange.set_timeout(HTTP_IMPORT_EXPORT_S if is_import_or_export else HTTP_REQUEST_S)
 
     def admit_without_log_in(self, exchange: Exchange) -> WebSession:
-        """Count a request of a stranger, or of the only user of a cluster without certificates. Return its session."""
-        session = WebSession(
-            "", "", self._client, Principal.from_address(exchange.host) if self._has_users else SOLE_USER
-        )
+        """Admit a request that has no login, and return a temporary session for it.
+
+        The request is charged to its source address, or to `SOLE_USER` if the cluster has no users.
+        """
+        principal = Principal.from_address(exchange.host) if self._has_users else SOLE_USER
+        session = WebSession(user="", database="", client=self._client, principal=principal)
         self.admit(exchange, session)
         return session
 
     async def log_in(self, exchange: Exchange, user: str, password: str) -> WebSession | None:
-        """Admit a request for a user. Return a session without a database, or None if the password is wrong.
+        """Check a password and admit the request. Return a session with no database, or None if the login failed.
 
-        A cluster without certificates has no users. Then every name is accepted, and all sessions share one client.
+        A cluster without certificates has no users, so any name is accepted and all sessions share one client.
 
         Raises:
-            TooManyLogIns: it is too early after wrong passwords from this address.
+            TooManyLogIns: this address must wait because of its earlier failed logins.
         """
         if not self._has_users:
             return replace(self.admit_without_log_in(exchange), user=user)
         source = LogInSource(user, exchange.host)
         self._delays.check(source)
-        # The cluster takes 0.35 s to check a password. So it is remembered as long as a session.
+        # The cluster needs 0.35 s to check a password, so a login is cached for as long as a session uses it.
         login = self._sessions.find_login(user, password)
         if login is None:
             login = await self._log_in_at_cluster(exchange, source, password)
-        if login is not None:
-            self.admit(exchange, login)
-        return login and replace(login)
+        if login is None:
+            return None
+        self.admit(exchange, login)
+        # Return a copy, because each session has its own expiry time.
+        return replace(login)
 
     async def _log_in_at_cluster(self, exchange: Exchange, source: LogInSource, password: str) -> WebSession | None:
-        # Without a fast answer, a guesser knows already that the password is wrong, and need not wait for the cluster.
+        """Ask the cluster to check a password that is not in the cache. Return the login, or None if it failed.
+
+        A successful login gets its own client with the user's token, and is cached. To slow down password guessing,
+        `self._delays` counts the failed attempts from each `source`, and rejects further attempts for a while.
+        """
+        # If the user has a cached login, the right password would have been accepted immediately. An attacker can
+        # therefore recognize a wrong guess without waiting for the cluster, so count the failure up front.
         is_counted = self._sessions.has_login(source.name)
         if is_counted:
             self._delays.count_failure(source)
-        stranger = self.admit_without_log_in(exchange).principal
-        with await self._capacity.log_ins.wait_and_acquire(stranger, HTTP_WAIT_S):
+
+        principal = self.admit_without_log_in(exchange).principal
+        with await self._capacity.log_ins.wait_and_acquire(principal, HTTP_WAIT_S):
             if not is_counted:
-                # Other requests may have failed meanwhile, or logged in.
+                # Other attempts may have failed or succeeded while this one waited for a slot.
                 self._delays.check(source)
                 if (login := self._sessions.find_login(source.name, password)) is not None:
                     return login
@@ -126,13 +135,15 @@ class Authenticator:
             except NotApplied as error:
                 if not is_error(error, reasons.log_in_failed):
                     raise
-                # This delay must not end before that of the leader, or the next attempt would wait there.
+                # Start our delay now, so that it outlasts the leader's delay and the next attempt passes there too.
                 self._delays.count_failure(source, is_counted=is_counted)
                 return None
         self._delays.forget_failures(source)
+
         credentials = self._client.credentials | {"token": token.token}
-        login = WebSession(source.name, "", AsyncClient(self._cluster, name=f"web, {source.name}", **credentials))
-        # Until its roles are known, the user is an ordinary one.
+        client = AsyncClient(self._cluster, name=f"web, {source.name}", **credentials)
+        login = WebSession(user=source.name, database="", client=client)
+        # Assume an ordinary user until the roles are known.
         login.principal = Principal(CallerClass.USER, source.name)
         self._sessions.add_login(login, password)
         self._sessions.retain_client(login.client, exchange.cleanup)

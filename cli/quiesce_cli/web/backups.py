@@ -1,13 +1,18 @@
-"""The backups in the status page: what a user's clients for the coordinator return, as JSON for the page."""
+"""Builds the status page's JSON about backups, snapshots and repositories.
+
+All data comes from the coordinator, and is read with the logged-in user's credentials. Expensive results are cached,
+because the page polls.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from quiesce import reasons
@@ -24,6 +29,7 @@ from quiesce.v1.snapshots_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.web.headlines import (
     CALENDAR_DAYS,
+    CalendarDay,
     build_calendar,
     build_impact_headline,
     build_repositories_headline,
@@ -38,24 +44,37 @@ from quiesce_core.snapshot.manifest import decode_manifest
 
 _SNAPSHOT_CACHE_S = 60.0
 _DUE_TIMES_CACHE_S = 600.0
-# The maximum of one answer.
+# The most run times that the coordinator returns in one response.
 _MAX_DUE_TIMES = 1_000
+
+
+class _CachedSnapshots(NamedTuple):
+    last_job_id: str
+    cached_at_s: float
+    snapshots: list[SnapshotSummary]
+
+
+class _CachedDueTimes(NamedTuple):
+    # Identifies the schedule that the times were computed from.
+    schedule_key: object
+    cached_at_s: float
+    times_ms: list[int]
 
 
 @dataclass(slots=True)
 class SnapshotInventory:
-    """The snapshots in the repositories of the coordinator. Repositories are given by name."""
+    """The snapshots in all of the coordinator's repositories. The dictionaries are keyed by repository name."""
 
-    # The default repository is the first.
+    # The default repository comes first.
     repositories: dict[str, RepositoryStatus]
-    # By repository and snapshot id. A repository that cannot be read has no entry.
+    # The inner key is the snapshot id. An unreadable repository appears in `repository_errors` instead.
     snapshots: dict[str, dict[str, SnapshotSummary]] = field(default_factory=dict)
     repository_errors: dict[str, QuiesceError] = field(default_factory=dict)
 
     def select_by_lineage(self, lineage: Lineage | None) -> list[SnapshotSummary]:
-        """Return the snapshots of a cluster and its ancestors, the newest first. A damaged one may be of any cluster.
+        """Return the snapshots of a cluster and its ancestors, newest first, or all snapshots if `lineage` is None.
 
-        None: the cluster is unknown. Then all snapshots count.
+        A damaged snapshot whose cluster id is unknown is always included.
         """
         ids = {snapshot_id for snapshots in self.snapshots.values() for snapshot_id in snapshots}
         best_copies = (self.snapshots[self._choose_repository(snapshot_id)][snapshot_id] for snapshot_id in ids)
@@ -63,7 +82,7 @@ class SnapshotInventory:
         return sorted(matching, key=lambda snapshot: (snapshot.log_position.time_ms, snapshot.id), reverse=True)
 
     def list_intact_copies(self, snapshot_id: str) -> list[str]:
-        """Return the repositories that have a snapshot without known damage."""
+        """Return the names of the repositories that store a copy of this snapshot with no known damage."""
         return [
             name
             for name in self.repositories
@@ -71,43 +90,45 @@ class SnapshotInventory:
         ]
 
     def _choose_repository(self, snapshot_id: str) -> str:
+        """Return the repository to read a snapshot from, preferring one with an intact copy."""
         names = self.list_intact_copies(snapshot_id)
         return names[0] if names else next(name for name, copies in self.snapshots.items() if snapshot_id in copies)
 
     def format_restore_command(self, snapshot: SnapshotSummary) -> str:
-        """Return the command that restores a snapshot. Empty: it is damaged, or its address is not known."""
+        """Return the command that restores a snapshot, or "" if it is damaged or the repository address is unknown."""
         address = self.repositories[self._choose_repository(snapshot.id)].address_with_profile
         command = ["quiesce", "restore", snapshot.id, "--repository", address, "--data", "restored"]
         return shlex.join(command) if address and not snapshot.damage else ""
 
     def find_archive_end(self, archive: ArchiveStatus, newest: SnapshotSummary) -> tuple[ArchivePeriod | None, str]:
-        """Return the last restorable times of the archive that continues a snapshot, and the command for its end.
+        """Find the archive that continues from the `newest` snapshot. After a restore, it is the old cluster's archive.
 
-        After a restore, that is the archive of the old cluster. Without such an archive, both results are empty.
+        Returns:
+            The archive's latest restorable period and the command that restores to its end, or `(None, "")` if no
+            readable repository contains such an archive.
         """
-        for copy in (copy for copy in (archive, *archive.copies) if copy.repository in self.snapshots):
+        for copy in (archive, *archive.copies):
+            if copy.repository not in self.snapshots:
+                continue
             address = self.repositories[copy.repository].address_with_profile
             for timeline in (copy, *copy.earlier):
                 if timeline.cluster_id == newest.cluster_id and timeline.restorable.index >= newest.log_position.index:
-                    # A cluster id means the present timeline. Only a snapshot can select an earlier one.
-                    source = ["--source-cluster", timeline.cluster_id] if timeline is copy else [timeline.snapshot_id]
-                    target = "end"
-                    if timeline.successor_id:
-                        source = [timeline.snapshot_id]
-                        target = str(ChangePosition.from_message(timeline.restorable))
-                    options = ["--at", target, "--repository", address, "--data", "restored"]
                     window = next((period for period in reversed(timeline.periods) if not period.gap), None)
-                    return window, shlex.join(["quiesce", "restore", *source, *options])
+                    return window, _format_restore_to_end(timeline, address, is_current=timeline is copy)
         return None, ""
 
     def describe_snapshot(self, snapshot: SnapshotSummary) -> dict[str, Any]:
-        """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
+        """Return a snapshot as JSON, including the repository to read it from and the locations of intact copies."""
         repository = self._choose_repository(snapshot.id)
         copies = self.list_intact_copies(snapshot.id)
         return {**to_json_form(snapshot), "repository": repository, "copies": copies}
 
     def describe_repository(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
-        """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
+        """Return a repository as JSON, counting only intact snapshots of this cluster and its ancestors (`lineage`).
+
+        The `policies` key lists the policies that back up directly to this repository. The `copies` key lists the
+        policies that copy snapshots to it, and shows whether each policy's newest snapshot has arrived.
+        """
         status = self.repositories[name]
         snapshots = self.select_by_lineage(lineage)
         stored = [snapshot for snapshot in snapshots if name in self.list_intact_copies(snapshot.id)]
@@ -135,73 +156,108 @@ class SnapshotInventory:
 
 
 class BackupReader:
-    """Reads from the coordinator with the rights of one user."""
+    """Reads and caches backup information from the coordinator on behalf of one user."""
 
     def __init__(self, coordinator: AsyncCoordinator) -> None:
         self.coordinator = coordinator
-        self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
-        self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
+        # Keyed by repository name.
+        self._snapshot_cache: dict[str, _CachedSnapshots] = {}
+        # Keyed by policy name.
+        self._due_times_cache: dict[str, _CachedDueTimes] = {}
 
     async def read_overview(
         self, lineage: Lineage | None, zone: ZoneInfo, fetch_report: Callable[[], Awaitable[HealthReport]]
     ) -> dict[str, Any]:
-        """Return the policies with their calendars, the time line, and the snapshots."""
+        """Return the JSON that shows what can be restored: the recovery window, snapshots and backup calendars.
+
+        Args:
+            lineage: selects the snapshots of this cluster and its ancestors. None selects all snapshots.
+            zone: the time zone of the calendars.
+            fetch_report: fetches the health report with the archive status. Called only for continuous backup.
+        """
         now_ms = clock_ms()
         policies, jobs = await self._fetch_policies_and_jobs()
         inventory = await self._build_inventory(jobs)
         snapshots = inventory.select_by_lineage(lineage)
         newest = find_newest_snapshot(snapshots)
-        report = await fetch_report() if any(policy.spec.continuous_ms for policy in policies) else None
-        window, end_command = inventory.find_archive_end(report.archive, newest) if report and newest else (None, "")
+
+        has_continuous_backup = any(policy.spec.continuous_ms for policy in policies)
+        report = await fetch_report() if has_continuous_backup else None
+        window = None
+        end_command = ""
+        if report and newest:
+            window, end_command = inventory.find_archive_end(report.archive, newest)
+
+        # The page needs a restore command for each snapshot that appears in the list, the headline or a calendar.
         calendar_start_ms = now_ms - CALENDAR_DAYS * DAY_MS
         offered = [
             snapshot
             for rank, snapshot in enumerate(snapshots)
             if rank < STATUS_SNAPSHOTS or snapshot is newest or snapshot.log_position.time_ms > calendar_start_ms
         ]
-        visible_policies = policies[:STATUS_POLICIES]
-        due = await asyncio.gather(*(self._list_due_times(policy, now_ms) for policy in visible_policies))
-        names = {policy.spec.name for policy in policies}
-
-        def build_calendar_row(name: str, due: Sequence[int]) -> dict[str, Any]:
-            """Return a calendar. The one without a name has manual backups, and those of deleted policies."""
-            row_policies = (
-                {name} if name else ({job.policy for job in jobs} | {snapshot.policy for snapshot in snapshots}) - names
-            )
-            # The policy of a damaged snapshot is unknown, but the jobs tell it.
-            row_snapshots = {
-                snapshot.id: snapshot for snapshot in snapshots if snapshot.damage or snapshot.policy in row_policies
-            }
-            runs = [job for job in jobs if job.policy in row_policies]
-            return {
-                "name": name,
-                "days": build_calendar(
-                    runs, row_snapshots, due, zone, now_ms, snapshots_complete=not inventory.repository_errors
-                ),
-            }
+        calendar_rows = await self._build_calendar_rows(
+            policies, jobs, snapshots, zone, now_ms, snapshots_complete=not inventory.repository_errors
+        )
 
         return {
             "answer": build_restore_headline(snapshots, inventory.repository_errors, window, report),
             "archive": to_json_form(report.archive) | {"restore_command": end_command} if report else None,
-            "newest": newest and newest.id,
+            "newest": newest.id if newest else None,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [
                 shlex.join(["quiesce", "snapshots", "--repository", status.address_with_profile])
                 for status in inventory.repositories.values()
                 if status.address_with_profile
             ],
-            "policies": [
-                *(
-                    {"paused": policy.paused, "next_ms": policy.next_ms, "drill": policy.drill}
-                    | build_calendar_row(policy.spec.name, runs)
-                    for policy, runs in zip(visible_policies, due, strict=True)
-                ),
-                build_calendar_row("", ()),
-            ],
-            "hidden": len(policies) - len(visible_policies),
+            "policies": calendar_rows,
+            "hidden": max(len(policies) - STATUS_POLICIES, 0),
             "snapshots": list(map(inventory.describe_snapshot, snapshots[:STATUS_SNAPSHOTS])),
             "older": max(len(snapshots) - STATUS_SNAPSHOTS, 0),
         }
+
+    async def _build_calendar_rows(
+        self,
+        policies: Sequence[Policy],
+        jobs: Sequence[Job],
+        snapshots: Sequence[SnapshotSummary],
+        zone: ZoneInfo,
+        now_ms: int,
+        *,
+        snapshots_complete: bool,
+    ) -> list[dict[str, Any]]:
+        """Return a backup calendar for each visible policy, then an unnamed one for backups that have no policy.
+
+        The unnamed row covers manual backups and deleted policies. `snapshots_complete` is false if a repository
+        could not be read.
+        """
+
+        def build_days(policy_names: set[str], due_times_ms: Sequence[int]) -> list[CalendarDay]:
+            # A damaged snapshot's policy is unknown, so every row gets it. Its job determines where it belongs.
+            row_snapshots = {
+                snapshot.id: snapshot for snapshot in snapshots if snapshot.damage or snapshot.policy in policy_names
+            }
+            runs = [job for job in jobs if job.policy in policy_names]
+            return build_calendar(
+                runs, row_snapshots, due_times_ms, zone, now_ms, snapshots_complete=snapshots_complete
+            )
+
+        visible_policies = policies[:STATUS_POLICIES]
+        due_times = await asyncio.gather(*(self._list_due_times(policy, now_ms) for policy in visible_policies))
+        rows: list[dict[str, Any]] = [
+            {
+                "paused": policy.paused,
+                "next_ms": policy.next_ms,
+                "drill": policy.drill,
+                "name": policy.spec.name,
+                "days": build_days({policy.spec.name}, due_times_ms),
+            }
+            for policy, due_times_ms in zip(visible_policies, due_times, strict=True)
+        ]
+
+        referenced_names = {job.policy for job in jobs} | {snapshot.policy for snapshot in snapshots}
+        existing_names = {policy.spec.name for policy in policies}
+        rows.append({"name": "", "days": build_days(referenced_names - existing_names, ())})
+        return rows
 
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
         """Return the repositories with their sizes, their protection and their copies."""
@@ -220,9 +276,9 @@ class BackupReader:
         return to_protos(policies), to_protos(jobs)
 
     async def read_job(self, job_id: str) -> dict[str, Any]:
-        """Return one backup, or the latest one that has ended if the id is empty."""
+        """Return a backup job and its impact on clients. An empty id selects the most recently finished backup."""
         if not job_id:
-            # Only one backup runs at a time.
+            # Two jobs are enough, because only one backup runs at a time.
             ended = [job for job in to_protos(await self.coordinator.backups.list(limit=2)) if job.ended_ms]
             if not ended:
                 return {"answer": build_impact_headline(None), "job": None}
@@ -239,33 +295,32 @@ class BackupReader:
         return {"answer": build_retention_headline(dict(zip(names, plans, strict=True))), "decisions": decisions}
 
     async def read_snapshot_details(self, snapshot_id: str, repository: str) -> dict[str, Any]:
-        """Return the databases of a snapshot, and the nodes that had the same content."""
-        manifest = decode_manifest(
-            (await self.coordinator.snapshots.get(snapshot_id, repository=repository)).proto.manifest
-        )
+        """Return the databases in a snapshot, and the nodes whose replicas matched its content."""
+        snapshot = await self.coordinator.snapshots.get(snapshot_id, repository=repository)
+        manifest = decode_manifest(snapshot.proto.manifest)
         content_ids = manifest.replica_content_ids or {}
         nodes = [node for node, content_id in content_ids.items() if content_id == manifest.content_id]
         return {"databases": manifest.databases, "nodes": nodes}
 
     async def _list_due_times(self, policy: Policy, now_ms: int) -> list[int]:
-        """Return when backups of a policy were due in the days of the calendar, and later.
+        """Return a policy's scheduled run times in Unix milliseconds, from the start of the calendar onwards.
 
-        The list is used for some minutes: the coordinator needs half a second for a thousand times.
+        The result is cached, because the coordinator needs half a second to compute a thousand run times.
         """
-        schedule = policy.spec.schedule.SerializeToString(deterministic=True), policy.paused
-        cached_schedule, cached_at_s, times_ms = self._due_times_cache.get(policy.spec.name, (None, 0.0, []))
-        if cached_schedule != schedule or time.monotonic() > cached_at_s + _DUE_TIMES_CACHE_S:
-            since_ms = now_ms - CALENDAR_DAYS * DAY_MS
-            runs = to_protos(
-                await self.coordinator.policies.list_next_runs(
-                    policy.spec.name, count=_MAX_DUE_TIMES, since=to_datetime(since_ms)
-                )
-            )
-            times_ms = extend_due_times([run.at_ms for run in runs], now_ms, complete=len(runs) < _MAX_DUE_TIMES)
-            self._due_times_cache[policy.spec.name] = schedule, time.monotonic(), times_ms
+        name = policy.spec.name
+        schedule_key = policy.spec.schedule.SerializeToString(deterministic=True), policy.paused
+        cached = self._due_times_cache.get(name, _CachedDueTimes(schedule_key=None, cached_at_s=0.0, times_ms=[]))
+        if cached.schedule_key == schedule_key and time.monotonic() <= cached.cached_at_s + _DUE_TIMES_CACHE_S:
+            return cached.times_ms
+
+        since = to_datetime(now_ms - CALENDAR_DAYS * DAY_MS)
+        runs = to_protos(await self.coordinator.policies.list_next_runs(name, count=_MAX_DUE_TIMES, since=since))
+        times_ms = extend_due_times([run.at_ms for run in runs], now_ms, complete=len(runs) < _MAX_DUE_TIMES)
+        self._due_times_cache[name] = _CachedDueTimes(schedule_key, time.monotonic(), times_ms)
         return times_ms
 
     async def _build_inventory(self, jobs: Sequence[Job], *, measure: bool = False) -> SnapshotInventory:
+        """List the snapshots in all repositories. With `measure`, also fetch each repository's size."""
         statuses = to_protos(await self.coordinator.snapshots.list_repositories(measure=measure))
         statuses.sort(key=lambda status: (status.name != DEFAULT_REPOSITORY, status.name))
         inventory = SnapshotInventory({status.name: status for status in statuses})
@@ -274,8 +329,9 @@ class BackupReader:
         return inventory
 
     async def _add_to_inventory(self, inventory: SnapshotInventory, status: RepositoryStatus, last_job_id: str) -> None:
+        """Add a repository's snapshots to the inventory, or the error that prevents listing them."""
         if status.error_reason:
-            # Do not ask again: the repository may hang.
+            # Reuse the reported error, because another request to this repository could hang.
             status_error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
             if isinstance(status_error, RepositoryMissing) and not status.expected.id:
                 # No backup has created it yet.
@@ -284,7 +340,7 @@ class BackupReader:
                 inventory.repository_errors[status.name] = status_error
             return
         if status.HasField("stored_bytes"):
-            # A size must not stand beside an older list.
+            # Do not show a fresh size next to a stale snapshot list.
             self._snapshot_cache.pop(status.name, None)
         try:
             snapshots = await self._list_snapshots(status.name, last_job_id)
@@ -294,17 +350,33 @@ class BackupReader:
             inventory.snapshots[status.name] = {snapshot.id: snapshot for snapshot in snapshots}
 
     async def _list_snapshots(self, repository: str, last_job_id: str) -> list[SnapshotSummary]:
-        """Return the snapshots of a repository. The coordinator has to read every manifest for this.
+        """Return the snapshots in a repository.
 
-        So the list is used for a minute, unless `last_job_id`, the id of the last backup, has changed.
+        The coordinator has to read every manifest for this, so the result is cached for a minute, or until another
+        backup finishes and changes `last_job_id`.
         """
-        cached_job_id, cached_at_s, snapshots = self._snapshot_cache.get(repository, ("", 0.0, []))
-        if cached_job_id != last_job_id or time.monotonic() > cached_at_s + _SNAPSHOT_CACHE_S:
+        cached = self._snapshot_cache.get(
+            repository, _CachedSnapshots(last_job_id="", cached_at_s=-math.inf, snapshots=[])
+        )
+        if cached.last_job_id != last_job_id or time.monotonic() > cached.cached_at_s + _SNAPSHOT_CACHE_S:
             snapshots = to_protos(await self.coordinator.snapshots.list(repository=repository))
-            self._snapshot_cache[repository] = last_job_id, time.monotonic(), snapshots
-        return [*snapshots]
+            cached = _CachedSnapshots(last_job_id, time.monotonic(), snapshots)
+            self._snapshot_cache[repository] = cached
+        return list(cached.snapshots)
+
+
+def _format_restore_to_end(timeline: ArchiveStatus, address: str, *, is_current: bool) -> str:
+    """Return the command that restores the last recovery point of a timeline from the repository at `address`."""
+    if timeline.successor_id:
+        source = [timeline.snapshot_id]
+        target = str(ChangePosition.from_message(timeline.restorable))
+    else:
+        # A cluster id selects the current timeline. Only a snapshot id can select an earlier timeline.
+        source = ["--source-cluster", timeline.cluster_id] if is_current else [timeline.snapshot_id]
+        target = "end"
+    return shlex.join(["quiesce", "restore", *source, "--at", target, "--repository", address, "--data", "restored"])
 
 
 def _list_repository_names(policy: Policy) -> list[str]:
-    """Return the repository of a policy, and then those of its copies."""
+    """Return the repository that a policy backs up to, followed by the repositories that it copies to."""
     return [name or DEFAULT_REPOSITORY for name in (policy.spec.repository, *policy.spec.copy_to)]

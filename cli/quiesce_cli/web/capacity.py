@@ -1,4 +1,8 @@
-"""What `quiesce web` has little of, as pools with fair shares, and the thread that limits the memory of a statement."""
+"""Resource limits for `quiesce web`, which keep one caller from exhausting the server.
+
+Each limited resource is a pool that callers share fairly (see `quiesce_core.server.shares`). In addition, each SQL
+statement runs in a thread with its own memory limit.
+"""
 
 from __future__ import annotations
 
@@ -34,16 +38,16 @@ _log = logging.getLogger(__name__)
 
 
 class WebCapacity:
-    """The pools of one web server. HTTP and gRPC share the statements. Only the event loop may use them."""
+    """A web server's resource pools. HTTP and gRPC share the statement pool. Use only from the event loop."""
 
     def __init__(self, address: str) -> None:
         self._admission = AdmissionController(address)
         create_pool = self._admission.create_pool
-        # The owners of connections and log-ins are not known yet.
-        self.connections = create_pool("connections", HTTP_CONNECTIONS, stranger_share=1)
-        self.log_ins = create_pool("log_ins", HTTP_LOG_INS, stranger_share=1)
-        # An application that starts sends many requests before its first log-in has ended.
-        self.requests = create_pool("requests", HTTP_REQUESTS, stranger_share=1 / 4)
+        # These two pools are used before the caller is authenticated.
+        self.connections = create_pool("connections", HTTP_CONNECTIONS, unauthenticated_share=1)
+        self.log_ins = create_pool("log_ins", HTTP_LOG_INS, unauthenticated_share=1)
+        # At startup, an application may send many requests before its first login completes.
+        self.requests = create_pool("requests", HTTP_REQUESTS, unauthenticated_share=1 / 4)
         self.memory = create_pool("bytes_of_memory", HTTP_MEMORY_BYTES)
         self.statements = create_pool("statements", HTTP_STATEMENTS)
         self.imports_exports = create_pool("imports_exports", HTTP_IMPORTS_EXPORTS)
@@ -51,14 +55,14 @@ class WebCapacity:
 
     @contextlib.asynccontextmanager
     async def admit_statement(self, principal: Principal, *, streams: bool = False) -> AsyncGenerator[StatementThread]:
-        """Wait for a slot, and provide the thread for one statement. The slot is held until the thread has stopped.
+        """Wait for a slot, then yield a thread to run one statement. The slot is held until the thread is idle.
 
         Args:
-            principal: whose share it is.
-            streams: the caller uses `stream_rows`, which needs a thread of its own.
+            principal: the caller that the slot is charged to.
+            streams: whether the caller uses `stream_rows`, which needs a dedicated thread.
 
         Raises:
-            ServerOverloaded: no slot was free in time.
+            ServerOverloaded: no slot became available in time.
         """
         slot = await self.statements.wait_and_acquire(principal, HTTP_WAIT_S)
         thread = LimitedStatementThread(None if streams else self._threads)
@@ -68,24 +72,25 @@ class WebCapacity:
             thread.call_when_idle(slot.release)
 
     async def log_refusals(self) -> None:
-        """Log who was refused, once a minute, until cancelled. This server has no metrics."""
+        """Log the most frequently refused callers once a minute until cancelled, since this server has no metrics."""
         logged: dict[str, Counter[Principal]] = {}
         while True:
             await asyncio.sleep(_REPORT_INTERVAL_S)
             for pool in self._admission:
                 if refusals := pool.refusals - logged.get(pool.name, Counter()):
-                    counts = ", ".join(f"{count:,} of {principal}" for principal, count in refusals.most_common(5))
-                    _log.warning("Refused in the last minute, for lack of %s: %s", pool.name.replace("_", " "), counts)
+                    counts = ", ".join(f"{count:,} from {principal}" for principal, count in refusals.most_common(5))
+                    resource = pool.name.replace("_", " ")
+                    _log.warning("Refused in the last minute because of the limit on %s: %s", resource, counts)
                 logged[pool.name] = pool.refusals.copy()
 
 
 def build_nesting_error() -> InvalidRequest:
-    """Return the error for a RecursionError. JSON may be nested more deeply than a later step can follow."""
+    """Return the error to report for a RecursionError. JSON that parses may still be too deep for a later step."""
     return InvalidRequest(detail="a value is nested too deeply")
 
 
 class LimitedStatementThread(StatementThread):
-    """Ends its statement if Python holds more than HTTP_STATEMENT_BYTES for it, whichever code has allocated them."""
+    """Aborts its statement when the statement's Python allocations, from any code, exceed HTTP_STATEMENT_BYTES."""
 
     def __init__(self, pool: ThreadPoolExecutor | None) -> None:
         super().__init__(pool)
@@ -104,6 +109,6 @@ class LimitedStatementThread(StatementThread):
                 purpose="one statement in `quiesce web`",
                 remedy="add a LIMIT, or compute smaller values",
             )
-        # Outside the handlers, so that the error has no reference to the values of the statement.
+        # Raise outside the `except` blocks, so that the error's context does not keep the statement's values alive.
         with wrap_errors_after_change("The statement may have changed the database", has_changed=self.has_sent_change):
             raise error

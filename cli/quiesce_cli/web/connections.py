@@ -1,4 +1,7 @@
-"""The connections of the HTTP server: each is counted before its TLS handshake, and must send its requests in time."""
+"""Protects the HTTP server from connection floods and slow clients.
+
+Each connection takes a pool slot before its TLS handshake, and is closed if its request headers do not arrive in time.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,12 @@ from quiesce.errors import ServerOverloaded
 from quiesce.limits import HTTP_HEADER_BYTES, HTTP_HEADER_S
 from quiesce_core.server.shares import Pool, Principal, Slot
 
-# Seconds for open requests when the server stops.
+# How long open requests may continue when the server shuts down.
 SHUTDOWN_GRACE_S = 5
 
 
 class HttpConnection(socket.socket):
-    """An accepted socket. It holds a slot until asyncio closes it, also after a failed TLS handshake."""
+    """An accepted socket. It holds a slot until asyncio closes it, which also happens after a failed TLS handshake."""
 
     def __init__(self, fileno: int) -> None:
         super().__init__(fileno=fileno)
@@ -32,7 +35,10 @@ class HttpConnection(socket.socket):
 
     @contextlib.contextmanager
     def serve_request(self) -> Iterator[None]:
-        """Stop the time for the next request during this one. uvicorn limits only the pause before its first byte."""
+        """Suspend the header timeout during a request. Afterwards, restart it and allow eviction again.
+
+        We need our own timeout because uvicorn only limits the idle time before a request's first byte.
+        """
         self._cancel_header_timer()
         try:
             yield
@@ -42,12 +48,12 @@ class HttpConnection(socket.socket):
                 self._start_header_timer()
 
     def protect(self) -> None:
-        """Do not evict this connection until its request ends, because the request has a user."""
+        """Exempt this connection from eviction until its current, authenticated request finishes."""
         if self.slot is not None:
             self.slot.evict = None
 
     def disconnect(self) -> None:
-        """End the connection. asyncio notices that, and closes the socket."""
+        """Shut down the connection, which causes asyncio to close the socket."""
         with contextlib.suppress(OSError):
             self.shutdown(socket.SHUT_RDWR)
 
@@ -68,14 +74,14 @@ class HttpConnection(socket.socket):
 
 
 class CountingListener(socket.socket):
-    """A listening socket for asyncio, which itself shows a connection only after the TLS handshake.
+    """A listening socket that counts connections on accept, because asyncio reports them only after the TLS handshake.
 
-    If the pool has no free slot, the oldest connection of the busiest address is closed.
+    When the pool is full, the oldest connection from the busiest address is closed.
 
     Args:
         listener: the socket to take over.
-        pool: has the slots.
-        connections: gets each open connection, by the address and the port of its client.
+        pool: provides one slot per connection.
+        connections: kept up to date with the open connections, keyed by client address and port.
     """
 
     def __init__(self, listener: socket.socket, pool: Pool, connections: dict[tuple[str, int], HttpConnection]) -> None:
@@ -85,28 +91,37 @@ class CountingListener(socket.socket):
         self._must_pause = False
 
     def accept(self) -> tuple[socket.socket, Any]:
-        """Accept and count a connection."""
+        """Accept a connection and count it against the connection limit.
+
+        If the limit is reached, the pool either evicts an older connection or rejects the new one. asyncio calls this
+        method in a loop, and raising BlockingIOError makes it return to the event loop.
+        """
         if self._must_pause:
-            # asyncio accepts in a loop. It must first get the chance to close the socket that has lost its slot.
+            # The previous call evicted a connection. Let asyncio close that socket before it accepts more.
             self._must_pause = False
             raise BlockingIOError
+
         accepted, client = super().accept()
         connection = HttpConnection(accepted.detach())
         principal = Principal.from_address(client[0])
-        self._must_pause = not self._pool.has_share(principal)
+        needs_eviction = not self._pool.has_share(principal)
+        self._must_pause = needs_eviction
         try:
             slot = self._pool.acquire(principal, evict=connection.disconnect)
         except ServerOverloaded:
             connection.close()
             self._must_pause = False
             raise BlockingIOError from None
-        connection.slot, self._connections[client[:2]] = connection.cleanup.enter_context(slot), connection
-        connection.cleanup.callback(self._connections.pop, client[:2], None)
+
+        host_and_port = client[:2]
+        connection.slot = connection.cleanup.enter_context(slot)
+        self._connections[host_and_port] = connection
+        connection.cleanup.callback(self._connections.pop, host_and_port, None)
         return connection, client
 
 
 class HttpServer(uvicorn.Server):
-    """Serves an application on a `CountingListener`. `https` None: connections are plain text."""
+    """Serves an ASGI application on a `CountingListener`. If `https` is None, connections are not encrypted."""
 
     def __init__(self, application: ASGIApp, https: ssl.SSLContext | None) -> None:
         config = uvicorn.Config(
@@ -116,10 +131,10 @@ class HttpServer(uvicorn.Server):
             lifespan="off",
             log_config=None,
             ssl_context_factory=None if https is None else lambda _config, _default: https,
-            # Anyone can cause warnings.
+            # Any client could flood the log with uvicorn's warnings.
             log_level="error",
             access_log=False,
-            # Anyone can send `X-Forwarded-For`.
+            # Any client can forge `X-Forwarded-For`.
             proxy_headers=False,
             server_header=False,
             h11_max_incomplete_event_size=HTTP_HEADER_BYTES,
@@ -129,5 +144,5 @@ class HttpServer(uvicorn.Server):
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Leave signals to the caller."""
+        """Leave signal handling to the caller."""
         yield

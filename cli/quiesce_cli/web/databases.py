@@ -1,7 +1,7 @@
-"""The paths for whole databases: /listDatabases and /database, and /export and /import for files in OrientDB's format.
+"""OrientDB's HTTP endpoints for whole databases: /listDatabases, /database, /export and /import.
 
-An export or import runs in a thread with its own event loop, because it computes much. An export also blocks while its
-client reads slowly: a pipe connects it to the answer.
+Exports and imports are CPU-intensive, so each runs in a separate thread with its own event loop. An export writes to
+the response through a pipe, so it blocks when the client reads slowly.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from quiesce_cli.web.requests import WebRequest, build_json_response
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
 from quiesce_core.server.access import Caller
 
-# The version of OrientDB whose interface this is. Clients compare it.
+# The OrientDB version whose interface we emulate. Clients check it.
 ORIENTDB_VERSION = "3.2.27"
 
 
@@ -53,7 +53,7 @@ async def read_database(request: WebRequest) -> Response:
 
 
 async def create_database(request: WebRequest) -> Response:
-    """POST /database/DATABASE/STORAGE/TYPE. Storage and type have no effect: a cluster has one kind of database."""
+    """POST /database/DATABASE/STORAGE/TYPE. STORAGE and TYPE are ignored, since there is only one kind of database."""
     database = await request.session.client.raw.create_database(request.get_path_argument(0))
     return build_json_response(describe_database(database, request.session.user))
 
@@ -65,9 +65,9 @@ async def drop_database(request: WebRequest) -> Response:
 
 
 def describe_database(database: Database, user: str) -> dict[str, Any]:
-    """Return the description of a database with its schema, in OrientDB's form."""
+    """Return a database's schema and settings in the format of OrientDB's response to GET /database."""
     schema = Schema(database)
-    # Clients format dates like this, and expect these names.
+    # Clients expect all of these keys, and use the two patterns to format dates.
     values = {
         "dateFormat": "yyyy-MM-dd",
         "dateTimeFormat": "yyyy-MM-dd HH:mm:ss",
@@ -107,6 +107,7 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
 
 
 def _describe_class(definition: ClassDefinition, schema: Schema) -> dict[str, Any]:
+    """Return a class in OrientDB's JSON format. The `properties` and `indexes` keys are omitted when empty."""
     description: dict[str, Any] = {
         "name": definition.name,
         "superClass": definition.super_classes[0] if definition.super_classes else "",
@@ -152,7 +153,7 @@ def _describe_property(definition: PropertyDefinition) -> dict[str, Any]:
 
 
 def _describe_index(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
-    owner = schema.find_class(index.class_name)
+    """Return an index configuration in OrientDB's JSON format. A composite index nests one definition per field."""
     field_descriptions = [
         {
             "className": index.class_name,
@@ -162,15 +163,19 @@ def _describe_index(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
         }
         for index_field in index.fields
     ]
+    definition: dict[str, Any]
+    if len(field_descriptions) == 1:
+        definition = field_descriptions[0]
+    else:
+        definition = {"className": index.class_name, "indexDefinitions": field_descriptions}
+
+    indexed_class = schema.find_class(index.class_name)
+    cluster_ids = [] if indexed_class is None else list(indexed_class.cluster_ids)
     return {
         "type": index.type,
         "name": index.name,
-        "indexDefinition": field_descriptions[0]
-        if len(field_descriptions) == 1
-        else {"className": index.class_name, "indexDefinitions": field_descriptions},
-        "clusters": []
-        if owner is None
-        else [schema.get_cluster(str(cluster_id)).name for cluster_id in owner.cluster_ids],
+        "indexDefinition": definition,
+        "clusters": [schema.get_cluster(str(cluster_id)).name for cluster_id in cluster_ids],
         "algorithm": index.algorithm,
         "metadata": msgspec.json.decode(index.metadata) if index.metadata else None,
     }
@@ -180,14 +185,14 @@ _CHUNK_BYTES = 64 << 10
 
 
 class ExportClientProxy:
-    """The client of the server's event loop, as an export in another thread uses it."""
+    """Lets an export thread use a client that belongs to the server's event loop."""
 
     def __init__(self, client: AsyncClient, thread: StatementThread) -> None:
         self._client = client
         self._thread = thread
 
     async def scan_packed(self, database: str) -> AsyncGenerator[bytes]:
-        """Yield the messages of a scan. This blocks the thread, which has nothing else to do."""
+        """Yield the messages of a scan. Blocking is fine here, because the export thread has no other work."""
         batches = self._client.raw.scan_packed(database)
 
         async def read_next_batch() -> bytes | None:
@@ -201,7 +206,7 @@ class ExportClientProxy:
 
 
 class ImportClientProxy:
-    """The client of the server's event loop, as an import in another thread uses it."""
+    """Lets an import thread use a client that belongs to the server's event loop."""
 
     def __init__(self, client: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._client = client
@@ -209,15 +214,15 @@ class ImportClientProxy:
 
     @property
     def raw(self) -> ImportClientProxy:
-        """The proxy of `AsyncClient.raw`."""
+        """A proxy for `AsyncClient.raw`."""
         return ImportClientProxy(self._client.raw, self._loop)
 
     def database(self, name: str) -> ImportClientProxy:
-        """Return the proxy of a database's handle."""
+        """Return a proxy for a database handle."""
         return ImportClientProxy(self._client.database(name), self._loop)
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
-        """Return a method that runs in the server's event loop. Several may run at once."""
+        """Wrap a client method so that it runs in the server's event loop. Calls may run concurrently."""
         method = getattr(self._client, name)
 
         async def call_in_server_loop(*args: Any, **kwargs: Any) -> Any:
@@ -227,18 +232,21 @@ class ImportClientProxy:
 
 
 async def handle_import(request: WebRequest) -> Response:
-    """POST /import/DATABASE: fill a database that has no records. The body is an export, compressed or not.
+    """POST /import/DATABASE: import an OrientDB export, optionally compressed, into an empty database.
 
-    The database is replaced after the whole file is imported and checked. If the import fails, it stays as it is.
+    The request body is saved to a temporary file, which a thread then imports. The database is replaced only after
+    the whole file has been imported and verified, so a failed import leaves it unchanged.
     """
     session = request.session
     if session.client.credentials["ca"]:
         # The nodes check this too, but only after the upload.
         caller = Caller.from_user((await session.client.users.who_am_i()).proto)
         caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)
+
+    # The proxy lets the import thread use the client, which belongs to this event loop.
     client = cast("AsyncClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
     with contextlib.ExitStack() as upload:
-        # Otherwise many uploads at once could fill the disk.
+        # Acquire the slot before the upload, or concurrent uploads could fill the disk.
         slot = upload.enter_context(
             await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
         )
@@ -246,6 +254,7 @@ async def handle_import(request: WebRequest) -> Response:
         await request.save_body(file)
         # From here on, the thread owns the slot and the file.
         upload.pop_all()
+
     context = contextvars.copy_context()
     report = await slot.run_in_thread(lambda: context.run(_import_file, client, file, session.database))
     return build_json_response(
@@ -260,11 +269,15 @@ def _import_file(client: AsyncClient, file: IO[bytes], database: str) -> ImportR
         try:
             return asyncio.run(import_database(client, path, database, ImportOptions(replace_empty=True)))
         except QuiesceError as error:
-            raise error.replace_in_fields(str(path), "The body of the request") from error
+            raise error.replace_in_fields(str(path), "The request body") from error
 
 
 async def handle_export(request: WebRequest) -> Response:
-    """GET /export/DATABASE: the state of the database at one moment."""
+    """GET /export/DATABASE: stream a consistent, gzip-compressed export of the database.
+
+    A thread writes the export into a pipe, and the response reads from that pipe. We wait for the first chunk before
+    sending the headers, so that an early failure still produces a proper error response.
+    """
     session = request.session
     slot = await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
     thread = StatementThread()
@@ -274,26 +287,27 @@ async def handle_export(request: WebRequest) -> Response:
     except OSError:
         slot.release()
         raise
-    # Without a reader, the next write ends the export.
+    # Closing the reader at the end of the request stops the export at its next write.
     reader = request.cleanup.enter_context(os.fdopen(read_fd, "rb", buffering=0))
 
     def run_export() -> None:
         try:
-            # The pipe breaks if the client leaves.
+            # The pipe breaks if the client disconnects.
             with contextlib.suppress(BrokenPipeError):
                 asyncio.run(export_database(ExportClientProxy(session.client, thread), session.database, write_fd))
         finally:
             os.close(write_fd)
 
     exporting = asyncio.create_task(slot.run_in_thread(lambda: context.run(run_export)))
-    # If the client has left, asyncio would log an error that was never read.
+    # Retrieve any exception, or asyncio would log it as "never retrieved" after the client disconnects.
     exporting.add_done_callback(lambda task: task.cancelled() or task.exception())
+
     content = asyncio.StreamReader()
     pipe, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(content), reader)
     request.cleanup.callback(pipe.close)
     first_chunk = await content.read(_CHUNK_BYTES)
     if not first_chunk:
-        # It has failed, and the client gets the error.
+        # The export failed before it wrote anything. This raises its error.
         await exporting
 
     async def stream_chunks() -> AsyncGenerator[bytes, None]:
@@ -301,7 +315,7 @@ async def handle_export(request: WebRequest) -> Response:
         while chunk:
             yield chunk
             chunk = await content.read(_CHUNK_BYTES)
-        # If it fails now, the connection breaks, so that the client does not take the file for complete.
+        # An error here aborts the connection, so the client cannot mistake a truncated file for a complete one.
         await exporting
 
     headers = {"Content-Disposition": f"attachment; filename={quote(session.database)}.gz"}

@@ -1,9 +1,9 @@
-"""The paths /document and /batch: read, create, change and delete records.
+"""OrientDB's /document and /batch endpoints, which read, create, update and delete records.
 
-/document changes a single record. It does this by SQL statements, so the rules of SQL apply: values get the types of
-their properties, and a vertex keeps its edges when it is changed, and loses them when it is deleted.
+/document works on a single record. Writes are translated to SQL, so SQL's rules apply: values are converted to their
+property types, updating a vertex keeps its edges, and deleting a vertex deletes its edges.
 
-/batch changes several records, and runs statements. The answer is the result of the last operation.
+/batch runs a list of record operations and statements, and returns the result of the last one.
 """
 
 from __future__ import annotations
@@ -69,10 +69,10 @@ async def read_document(request: WebRequest) -> Response:
 
 
 async def create_document(request: WebRequest) -> Response:
-    """POST /document/DATABASE: create a record of the class in `@class`, and this class if it does not exist."""
+    """POST /document/DATABASE: create a record of the class given in `@class`, creating the class if necessary."""
     submitted = await request.parse_body(SubmittedDocument)
     if not submitted.class_name:
-        raise InvalidRequest(detail="a new record needs a class: add `@class`")
+        raise InvalidRequest(detail="a new record needs a class; specify it in the `@class` field")
     session = request.session
     submitted.set_time_zone(await _fetch_time_zone(request, submitted.document))
 
@@ -92,52 +92,53 @@ async def create_document(request: WebRequest) -> Response:
 
 
 async def update_document(request: WebRequest) -> Response:
-    """PUT or PATCH /document/DATABASE/RID: replace all fields. PATCH and `updateMode=partial` keep the others."""
+    """PUT or PATCH /document/DATABASE/RID: update a record, and return its new state.
+
+    PUT replaces all fields. PATCH, or PUT with `updateMode=partial`, keeps the fields that the body omits.
+    """
     rid = _parse_path_rid(request)
     submitted = await request.parse_body(SubmittedDocument)
     submitted.set_time_zone(await _fetch_time_zone(request, submitted.document))
     expected_version = _get_expected_version(request, submitted.version)
     if expected_version is None and request.method == "PATCH":
         expected_version = 0
-    partial = request.method == "PATCH" or request.options.get("updateMode") == "partial"
+    is_partial = request.method == "PATCH" or request.options.get("updateMode") == "partial"
+    clause = "MERGE" if is_partial else "CONTENT"
+
+    # Start over if another client changes the record between our read and our update.
     while True:
         stored = await _read_record(request, rid, expected_version)
         _check_same_class(submitted, stored)
         submitted.restore_unchanged_fields(stored)
-        # If another client changes the record now, it is read again.
-        if await _run_if_unchanged(
-            request, f"UPDATE {rid} {'MERGE' if partial else 'CONTENT'} :document", stored.version, submitted.document
-        ):
+        if await _run_if_unchanged(request, f"UPDATE {rid} {clause} :document", stored.version, submitted.document):
             return _build_record_response(await _read_record(request, rid))
 
 
 def _check_same_class(submitted: SubmittedDocument, stored: RecordRow) -> None:
     if submitted.class_name and to_lower_case(submitted.class_name) != to_lower_case(stored.class_name or ""):
         raise InvalidRequest(
-            detail=f"record {stored.rid} is of class {stored.class_name}, and cannot become one of class "
-            f"{submitted.class_name}"
+            detail=f"cannot change the class of record {stored.rid} from {stored.class_name} to {submitted.class_name}"
         )
 
 
 async def delete_document(request: WebRequest) -> Response:
-    """DELETE /document/DATABASE/RID: delete a record. The edges of a vertex are deleted too."""
+    """DELETE /document/DATABASE/RID: delete a record. Deleting a vertex also deletes its edges."""
     rid = _parse_path_rid(request)
     expected_version = _get_expected_version(request, None)
     schema = Schema(await request.session.client.raw.get_definition(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
-        if await _run_if_unchanged(
-            request, f"DELETE {_get_graph_kind(stored, schema) or 'FROM'} {rid}", expected_version
-        ):
+        keyword = _get_graph_kind(stored, schema) or "FROM"
+        if await _run_if_unchanged(request, f"DELETE {keyword} {rid}", expected_version):
             return Response(None, HTTPStatus.NO_CONTENT)
 
 
 async def _read_record(request: WebRequest, rid: RID, expected_version: int | None = None) -> RecordRow:
-    """Return a record.
+    """Read a record, with its times in the database's time zone, and charge its memory to the request.
 
     Raises:
-        UnknownRecord: it does not exist.
-        StaleVersion: it does not have the expected version.
+        UnknownRecord: the record does not exist.
+        StaleVersion: its version differs from `expected_version`.
     """
     session = request.session
     response = await session.client.raw.get(session.database, [rid])
@@ -153,17 +154,17 @@ async def _read_record(request: WebRequest, rid: RID, expected_version: int | No
 
 
 async def _fetch_time_zone(request: WebRequest, document: Document) -> tzinfo:
-    """Return the time zone for a document: that of the database. A document without times saves this call."""
+    """Return the database's time zone. If the document contains no times, skip the lookup and return UTC."""
+    if not contains_time(document):
+        return UTC
     session = request.session
-    return (
-        Schema(await session.client.raw.get_definition(session.database)).time_zone if contains_time(document) else UTC
-    )
+    return Schema(await session.client.raw.get_definition(session.database)).time_zone
 
 
 async def _run_if_unchanged(
     request: WebRequest, statement: str, version: int | None, document: Document | None = None
 ) -> bool:
-    """Run a statement if its record exists, and has `version` if one is given. Return whether it has run."""
+    """Run a statement on one record, conditional on `version` if given. Return whether the record was changed."""
     session = request.session
     named: dict[str, Any] = {} if document is None else {"document": document}
     if version is not None:
@@ -182,7 +183,7 @@ def _parse_path_rid(request: WebRequest) -> RID:
 
 
 def _get_expected_version(request: WebRequest, body_version: int | None) -> int | None:
-    """Return the version that the record must have: `If-Match`, or `@version` of the body."""
+    """Return the expected record version. The `If-Match` header takes precedence over `@version` in the body."""
     version = parse_version(request.headers.get("if-match", "").strip('" '))
     return body_version if version is None else version
 
@@ -192,12 +193,12 @@ def _build_record_response(row: RecordRow, status: HTTPStatus = HTTPStatus.OK) -
 
 
 _EMPTY_OBJECT = msgspec.Raw(b"{}")
-# Holds the record that an operation has replaced. No script can use this name.
+# The script variable that holds the record after an update. User scripts cannot use this name.
 _RECORD_VARIABLE = "$`record`"
 
 
 class _BatchOperation(msgspec.Struct):
-    """An operation as clients send it."""
+    """One entry in the `operations` list of a /batch request."""
 
     type: str
     record: msgspec.Raw = _EMPTY_OBJECT
@@ -213,7 +214,10 @@ class _BatchBody(msgspec.Struct):
 
 
 async def run_batch(request: WebRequest) -> Response:
-    """POST /batch/DATABASE. With `transaction`, all changes are applied, or none. All operations are parsed first."""
+    """POST /batch/DATABASE: run a list of operations, and return the result of the last one.
+
+    All operations are parsed before any of them runs. If the body sets `transaction`, the batch is atomic.
+    """
     batch: _BatchBody = await request.parse_body(lambda body: decode_submitted_json(body, _BatchBody))
     session = request.session
 
@@ -221,7 +225,7 @@ async def run_batch(request: WebRequest) -> Response:
         _check_no_temporary_links(batch.operations)
         steps = [step for operation in batch.operations for step in _parse_operation(operation)]
         if not steps:
-            raise InvalidRequest(detail="the batch has no operations")
+            raise InvalidRequest(detail="the batch contains no operations")
         run = run_as_transaction if batch.transaction else run_script
         result = run(ClientDatabase(session.client.raw, thread, session.database), steps)
         request.changed = result.has_changed
@@ -235,18 +239,19 @@ async def run_batch(request: WebRequest) -> Response:
 
 
 def _check_no_temporary_links(operations: Sequence[_BatchOperation]) -> None:
-    """Refuse links between the records of a batch by ids such as `#-1:-2`. They would be stored as they are."""
+    """Reject a batch whose records link to each other by temporary ids like `#-1:-2`, which would stay unresolved."""
     record_counts = Counter(
         rid for operation in operations for rid in find_temporary_links(bytes(operation.record)) if rid.position < -1
     )
     for rid, record_count in record_counts.items():
         if record_count > 1:
             raise StatementNotSupported(
-                what=f"The temporary id {rid} in several records of a batch", instead=": use a script with LET"
+                what=f"Using the temporary id {rid} in several records of a batch", instead=": use a script with LET"
             )
 
 
 def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
+    """Translate a batch operation into script steps. The types `c`, `u` and `d` mean create, update and delete."""
     match operation.type:
         case "c" | "u" | "d":
             return _plan_record_operation(operation.type, SubmittedDocument(bytes(operation.record)))
@@ -264,11 +269,15 @@ def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
             check_script(statements)
             return statements
         case other:
-            raise InvalidRequest(detail=f"an operation is of the unknown type `{other[:50]}`")
+            raise InvalidRequest(detail=f"unknown operation type `{other[:50]}`; expected c, u, d, cmd or script")
 
 
 def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[ScriptStep]:
-    """Return the steps that create, replace or delete a record: `kind` is c, u or d. The last one gives the record."""
+    """Return the script steps that create (`kind` is "c"), update ("u") or delete ("d") a record.
+
+    A step can be a function that builds its statement when the script reaches it. That is needed here, because the
+    statement depends on the stored record and the database's time zone. The last step returns the resulting record.
+    """
 
     def build_insert(database: DatabaseAccess) -> Statement:
         if contains_time(submitted.document):
@@ -280,10 +289,10 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
         return [build_insert]
     rid = submitted.rid
     if rid is None:
-        raise InvalidRequest(detail="a record to replace or delete needs its id: add `@rid`")
+        raise InvalidRequest(detail="updating or deleting a record requires its id; specify it in the `@rid` field")
     target = RecordTarget((rid,))
 
-    def build_statement(database: DatabaseAccess) -> Statement:
+    def build_update_or_delete(database: DatabaseAccess) -> Statement:
         with database.open_view() as view:
             schema = view.schema
             records = list(view.get([rid]))
@@ -299,12 +308,16 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
         submitted.restore_unchanged_fields(stored)
         return Update(target, (ReplaceContent(Literal(submitted.document)),))
 
-    # In one transaction, so that the change depends on the version that was checked.
     read_record = Let(_RECORD_VARIABLE, Select(target=target))
-    return [Begin(), build_statement, read_record, Commit(), Return(Field(_RECORD_VARIABLE))]
+    # The transaction makes the version check and the write atomic.
+    return [Begin(), build_update_or_delete, read_record, Commit(), Return(Field(_RECORD_VARIABLE))]
 
 
 def _get_graph_kind(record: RecordRow, schema: Schema) -> str:
-    """Return the word after DELETE for a record: VERTEX, EDGE, or an empty text."""
-    kinds = (("VERTEX", "V"), ("EDGE", "E"))
-    return next((kind for kind, name in kinds if schema.is_subclass(record.class_name or "", name)), "")
+    """Return the keyword that DELETE needs for a record: VERTEX, EDGE, or "" for any other record."""
+    class_name = record.class_name or ""
+    if schema.is_subclass(class_name, "V"):
+        return "VERTEX"
+    if schema.is_subclass(class_name, "E"):
+        return "EDGE"
+    return ""

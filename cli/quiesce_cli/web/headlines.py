@@ -1,8 +1,10 @@
-"""The answers in the first line of the status page, and the calendar of backups. Pure functions.
+"""Builds the status page's headlines and its backup calendar. Nothing here performs I/O.
 
-An answer is a list of parts: texts, and points in time as Unix milliseconds, which the page shows in the user's zone.
-Answers state facts. What needs an operator is a condition of `quiesce_coordinator.health`, which the page shows above
-them.
+Each view of the page asks a question, such as "Can I restore, and to when?", and its headline gives the answer.
+Sentences are sent in parts, so that the browser can format the timestamps in the user's time zone.
+
+Headlines only state facts. Problems that need an operator are reported as conditions by `quiesce_coordinator.health`,
+which the page shows above the headline.
 """
 
 from __future__ import annotations
@@ -11,10 +13,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
+from typing import NamedTuple
 
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration
-from quiesce.v1.backup_job_pb2 import ClientWait
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.jobs_pb2 import Job, JobState
@@ -27,33 +29,45 @@ from quiesce_coordinator.health.state import NodeStatuses
 from quiesce_core.base.log_time import compute_lease_end_ms
 
 CALENDAR_DAYS = 30
-# A run that starts this much later than planned is no missed run yet.
+# A backup may start this much later than scheduled before it counts as missed.
 _GRACE_MS = 10 * 60_000
+# Conditions that mean recent writes may not be backed up, regardless of their severity.
 _UNPROTECTED = (Kind.ARCHIVE_BEHIND, Kind.ARCHIVE_DIVERGED, Kind.CHECK_FAILED, Kind.NO_SNAPSHOT, Kind.POLICY_PAUSED)
 
 
 class Urgency(StrEnum):
-    """How urgent an answer is."""
+    """How urgently a headline needs attention."""
 
     GOOD = "good"
-    # Something is different from usual, and ends by itself.
+    # Unusual, but resolves by itself.
     NOTE = "note"
-    # Look at it today.
+    # Needs attention today.
     WARN = "warn"
-    # Look at it now.
+    # Needs attention now.
     BAD = "bad"
+
+
+class RestorablePeriod(NamedTuple):
+    """A time range within a sentence, in Unix milliseconds. It is encoded as a JSON array."""
+
+    start_ms: int
+    end_ms: int
+
+
+TimestampMs = int
+# The page concatenates the parts, after formatting timestamps and periods.
+Sentence = tuple[str | TimestampMs | RestorablePeriod, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Headline:
-    """The first line of a view."""
+    """The summary at the top of a view."""
 
     level: Urgency
-    # A pair of times is a period that can be restored.
-    parts: tuple[str | int | tuple[int, int], ...]
-    # Further facts that an operator should know, each with the same form.
-    notes: tuple[tuple[str | int, ...], ...] = ()
-    # Shown on demand.
+    parts: Sentence
+    # Additional facts, listed below the main sentence.
+    notes: tuple[Sentence, ...] = ()
+    # Shown only on request.
     detail: str = ""
 
 
@@ -61,7 +75,7 @@ class Headline:
 
 
 def find_newest_snapshot(snapshots: Iterable[SnapshotSummary]) -> SnapshotSummary | None:
-    """Return the newest undamaged snapshot. One of all databases comes before one of some."""
+    """Return the newest undamaged snapshot, preferring snapshots of all databases to partial ones."""
     usable = (snapshot for snapshot in snapshots if not snapshot.damage)
     return max(usable, key=lambda snapshot: (snapshot.complete, snapshot.log_position.time_ms), default=None)
 
@@ -72,57 +86,81 @@ def build_restore_headline(
     window: ArchivePeriod | None = None,
     report: HealthReport | None = None,
 ) -> Headline:
-    """Return the time to which the cluster can be restored.
+    """Return the headline that reports whether the cluster can be restored, and to which point in time.
 
-    `repository_errors` has the errors of repositories whose snapshots are unknown, by name. With continuous backup,
-    `window` is the newest part of the recovery window, and `report` says whether it follows the writes.
+    A sentence is a tuple of strings and timestamps, which the page formats and joins.
+
+    Args:
+        snapshots: the cluster's snapshots, including damaged ones.
+        repository_errors: the error for each repository that could not be listed, keyed by name.
+        window: the latest period of the recovery window. None without continuous backup.
+        report: shows whether continuous backup is keeping up with the writes.
     """
     detail = " ".join(f"Repository {name}: {error.message()}" for name, error in (repository_errors or {}).items())
-    notes: list[tuple[str | int, ...]] = []
-    if damaged_count := sum(bool(snapshot.damage) for snapshot in snapshots):
-        notes.append((f"The view Snapshots lists {format_amount(damaged_count, 'snapshots')} with damage.",))
+    warnings: list[Sentence] = []
+    damaged_count = sum(1 for snapshot in snapshots if snapshot.damage)
+    if damaged_count:
+        warnings.append((f"Damage was found in {format_amount(damaged_count, 'snapshots')}. See the Snapshots view.",))
+
     newest = find_newest_snapshot(snapshots)
     if newest is None:
         text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
-        return Headline(Urgency.BAD, (text,), tuple(notes), detail)
-    beginning = "Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to "
-    parts: tuple[str | int | tuple[int, int], ...] = (beginning, newest.log_position.time_ms)
-    if window is not None:
-        parts = ("Yes, to any second from ", (window.start_ms, window.end_ms))
+        return Headline(Urgency.BAD, (text,), notes=tuple(warnings), detail=detail)
+
     if report and _are_new_writes_at_risk(report):
-        notes.append(("The newest writes may not be restorable: see the conditions above.",))
-    verified_position_ms = max(
-        (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
+        warnings.append(("The newest writes may not be restorable: see the conditions above.",))
+    has_problems = warnings or repository_errors or not newest.complete
+    return Headline(
+        level=Urgency.WARN if has_problems else Urgency.GOOD,
+        parts=_describe_recovery_points(newest, window),
+        notes=(*warnings, *_describe_last_test_restore(snapshots, newest, has_window=window is not None)),
+        detail=detail,
     )
-    level = Urgency.WARN if notes or detail or not newest.complete else Urgency.GOOD
+
+
+def _describe_recovery_points(newest: SnapshotSummary, window: ArchivePeriod | None) -> Sentence:
+    if window is not None:
+        return ("Yes, to any second from ", RestorablePeriod(window.start_ms, window.end_ms), ".")
+    if newest.complete:
+        return ("Yes, to ", newest.log_position.time_ms, ".")
+    return (f"Only {', '.join(newest.databases)}, to ", newest.log_position.time_ms, ".")
+
+
+def _describe_last_test_restore(
+    snapshots: Sequence[SnapshotSummary], newest: SnapshotSummary, *, has_window: bool
+) -> list[Sentence]:
+    """Return a sentence about the newest snapshot that passed a test restore, or an empty list if none did."""
     if newest.verified_ms:
-        notes.append(
-            (f"A test restore has verified {'the newest' if window else 'this'} snapshot ", newest.verified_ms, ".")
-        )
-    elif verified_position_ms:
-        notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
-    return Headline(level, (*parts, "."), tuple(notes), detail)
+        subject = "The newest snapshot" if has_window else "This snapshot"
+        return [(f"{subject} passed a test restore ", newest.verified_ms, ".")]
+    taken_ms = max((snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0)
+    if taken_ms:
+        return [("The newest snapshot that passed a test restore is from ", taken_ms, ".")]
+    return []
 
 
 def _are_new_writes_at_risk(report: HealthReport) -> bool:
-    # A loss in the window is only a warning as soon as a snapshot follows it.
-    return any(
-        condition.kind in _UNPROTECTED
-        or (condition.kind in (Kind.ARCHIVE_GAP, Kind.WINDOW_SHORT) and condition.severity == CONDITION_SEVERITY_ERROR)
-        for condition in report.conditions
-        if condition.subject in ("", report.archive.policy, report.archive.repository)
-    )
+    """Return whether a condition shows that continuous backup may be missing the latest writes."""
+    for condition in report.conditions:
+        if condition.subject not in ("", report.archive.policy, report.archive.repository):
+            continue
+        if condition.kind in _UNPROTECTED:
+            return True
+        # A gap in the recovery window is downgraded to a warning once a later snapshot exists.
+        if condition.kind in (Kind.ARCHIVE_GAP, Kind.WINDOW_SHORT) and condition.severity == CONDITION_SEVERITY_ERROR:
+            return True
+    return False
 
 
 class DayState(StrEnum):
-    """What a day of the calendar has, the best first."""
+    """The outcome of a backup, or of a day in the calendar. Members are ordered from best to worst."""
 
     VERIFIED = "verified"
     MADE = "made"
     RUNNING = "running"
-    # A backup succeeded, but no repository that can be read has its snapshot.
+    # The backup succeeded, but its snapshot is not in any readable repository.
     UNKNOWN = "unknown"
-    # A backup succeeded, and retention has deleted its snapshot.
+    # The backup succeeded, and retention has since deleted its snapshot.
     DELETED = "deleted"
     FAILED = "failed"
     MISSED = "missed"
@@ -131,7 +169,7 @@ class DayState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CalendarRun:
-    """One backup of a day."""
+    """One backup in the calendar."""
 
     at_ms: int
     state: DayState
@@ -143,7 +181,7 @@ class CalendarRun:
 
 @dataclass(slots=True)
 class CalendarDay:
-    """One day of a policy."""
+    """One day in a policy's calendar."""
 
     date: date
     state: DayState = DayState.NONE
@@ -159,42 +197,44 @@ def build_calendar(
     *,
     snapshots_complete: bool = True,
 ) -> list[CalendarDay]:
-    """Return the last CALENDAR_DAYS days of one policy, the oldest first.
+    """Return one policy's backup history for the last CALENDAR_DAYS days, oldest day first.
+
+    Each day shows the best outcome among its backups. A day with no backups is marked as missed if one was due.
 
     Args:
-        jobs: the backups of the policy.
-        snapshots: the snapshots of the policy that still exist, by id.
-        due_times_ms: when backups were due.
-        zone: the zone whose days are shown.
-        now_ms: Unix milliseconds.
-        snapshots_complete: `snapshots` is complete. Otherwise the state of a missing one is unknown.
+        jobs: the policy's backup jobs.
+        snapshots: the policy's remaining snapshots, keyed by id.
+        due_times_ms: when backups were scheduled.
+        zone: the time zone that determines where each day begins.
+        now_ms: the current time in Unix milliseconds.
+        snapshots_complete: false if a repository is unreadable. A missing snapshot is then unknown, not deleted.
     """
     today = _to_local_date(now_ms, zone)
-    days = {
-        day_date: CalendarDay(day_date)
-        for day_date in (today - timedelta(days_ago) for days_ago in reversed(range(CALENDAR_DAYS)))
-    }
+    dates = [today - timedelta(days_ago) for days_ago in reversed(range(CALENDAR_DAYS))]
+    days = {day_date: CalendarDay(day_date) for day_date in dates}
+
     runs = [_job_to_calendar_run(job, snapshots, snapshots_complete=snapshots_complete) for job in jobs]
-    # The coordinators forget old jobs. Their snapshots stay.
+    # Coordinators discard old jobs, so some snapshots no longer have one.
     ids = {run.snapshot_id for run in runs}
     runs += [_snapshot_to_calendar_run(snapshot) for snapshot in snapshots.values() if snapshot.id not in ids]
     for run in sorted(runs, key=lambda run: run.at_ms):
         if (day := days.get(_to_local_date(run.at_ms, zone))) is not None:
             day.runs.append(run)
-    missed = {_to_local_date(at_ms, zone) for at_ms in due_times_ms if at_ms < now_ms - _GRACE_MS}
-    order = list(DayState)
+
+    due_dates = {_to_local_date(at_ms, zone) for at_ms in due_times_ms if at_ms < now_ms - _GRACE_MS}
+    best_to_worst = list(DayState)
     for day in days.values():
         if day.runs:
-            day.state = min((run.state for run in day.runs), key=order.index)
-        elif day.date in missed:
+            day.state = min((run.state for run in day.runs), key=best_to_worst.index)
+        elif day.date in due_dates:
             day.state = DayState.MISSED
     return list(days.values())
 
 
 def extend_due_times(run_times_ms: list[int], now_ms: int, *, complete: bool) -> list[int]:
-    """Return when backups were due, from the first times of a schedule.
+    """Extend a truncated list of scheduled run times up to `now_ms`. A `complete` list is returned unchanged.
 
-    If the list is not complete and ends in the past, the policy runs many times a day. Then each further day counts.
+    If a truncated list ends in the past, the policy runs many times a day, so a backup was due on every later day.
     """
     return run_times_ms if complete else [*run_times_ms, *range(run_times_ms[-1], now_ms, DAY_MS // 2)]
 
@@ -221,7 +261,7 @@ def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None)
     at_ms = snapshot.log_position.time_ms
     job_id = job.id if job is not None else ""
     if snapshot.damage:
-        # Its own time is unknown.
+        # A damaged snapshot may have no timestamp, so fall back to the job's start time.
         at_ms = at_ms or (job.started_ms if job is not None else 0)
         return CalendarRun(at_ms, DayState.FAILED, job_id, snapshot.id, error=snapshot.damage)
     state = DayState.VERIFIED if snapshot.verified_ms else DayState.MADE
@@ -232,13 +272,13 @@ def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None)
 
 
 def build_jobs_headline(jobs: Sequence[Job], policies: Sequence[Policy]) -> Headline:
-    """Return whether a backup is running, and when the next one is due. `jobs` are the backups, the newest first."""
+    """Report whether a backup is running and when the next one is due. `jobs` lists the backups, newest first."""
     next_ms = min((policy.next_ms for policy in policies if policy.next_ms and not policy.paused), default=0)
     next_run = ("The next backup is due ", next_ms, ".") if next_ms else ("No backup is scheduled.",)
     if any(job.state == JobState.JOB_STATE_RUNNING for job in jobs):
         return Headline(Urgency.NOTE, ("Yes, a backup is running.",), (next_run,))
     if not jobs:
-        return Headline(Urgency.NOTE, ("No. There was no backup yet.",), (next_run,))
+        return Headline(Urgency.NOTE, ("No. No backup has run yet.",), (next_run,))
     last = jobs[0]
     if last.state == JobState.JOB_STATE_FAILED:
         parts = ("No. The last backup failed ", last.ended_ms, ".")
@@ -253,29 +293,31 @@ def build_jobs_headline(jobs: Sequence[Job], policies: Sequence[Policy]) -> Head
 
 
 def build_nodes_headline(nodes: NodeStatuses) -> Headline:
-    """Return which nodes do not serve clients, and why."""
+    """Return the headline that reports which nodes are not serving clients, and why.
+
+    `nodes` pairs each member with its status, or with an error if the node is unreachable.
+    """
     statuses = {member.node_id: status for member, status in nodes if isinstance(status, NodeStatus)}
-    unreachable = [member.node_id for member, _ in nodes if member.node_id not in statuses]
-    voters = [member.node_id for member, _ in nodes if not member.learner]
-    parts: list[tuple[str | int, ...]] = [
-        (f"Node {node} is {_STATE_TEXTS.get(status.serving, 'out of service')}{_format_state_reason(status)}",)
-        + (_describe_return_deadline(status) if status.serving in _DRAINED else (".",))
-        for node, status in statuses.items()
+    if not any(status.role == NodeRole.NODE_ROLE_LEADER for status in statuses.values()):
+        voters = [member.node_id for member, _ in nodes if not member.learner]
+        reachable_voters = sum(node_id in statuses for node_id in voters)
+        text = f"The cluster has no leader. Reachable voters: {reachable_voters} of {len(voters)}."
+        return Headline(Urgency.BAD, (text,))
+
+    out_of_service = [
+        _describe_out_of_service_node(node_id, status)
+        for node_id, status in statuses.items()
         if status.serving != ServingState.SERVING_STATE_SERVING
     ]
-    level = Urgency.NOTE if parts else Urgency.GOOD
-    if unreachable:
-        # Which ones do not answer is a condition.
-        serving_count = sum(status.serving == ServingState.SERVING_STATE_SERVING for status in statuses.values())
-        parts.insert(0, (f"Nodes that serve clients: {serving_count} of {len(nodes)}.",))
-        level = Urgency.WARN
-    if not any(status.role == NodeRole.NODE_ROLE_LEADER for status in statuses.values()):
-        reachable_voters = sum(node in statuses for node in voters)
-        return Headline(Urgency.BAD, (f"{reachable_voters} of {len(voters)} voters answer, and none leads.",))
-    if not parts:
-        summary = "The node serves clients." if len(nodes) == 1 else f"All {len(nodes)} nodes serve clients."
-        parts = [(f"None. {summary}",)]
-    return Headline(level, parts[0], tuple(parts[1:]))
+    if any(member.node_id not in statuses for member, _ in nodes):
+        # A count is enough, because a condition already lists the unreachable nodes.
+        serving_count = len(statuses) - len(out_of_service)
+        text = f"Nodes serving clients: {serving_count} of {len(nodes)}."
+        return Headline(Urgency.WARN, (text,), notes=tuple(out_of_service))
+    if out_of_service:
+        return Headline(Urgency.NOTE, out_of_service[0], notes=tuple(out_of_service[1:]))
+    summary = "The node is serving clients." if len(nodes) == 1 else f"All {len(nodes)} nodes are serving clients."
+    return Headline(Urgency.GOOD, (f"None. {summary}",))
 
 
 _STATE_TEXTS = {
@@ -291,95 +333,103 @@ def _will_return_to_service(status: NodeStatus) -> bool:
     return status.HasField("lease") and status.node_id not in status.diverged_nodes
 
 
-def _format_state_reason(status: NodeStatus) -> str:
+def _describe_out_of_service_node(node_id: int, status: NodeStatus) -> Sentence:
+    """Return a node's state and the reason for it. For a drained node, add when its lease expires."""
+    state = _STATE_TEXTS.get(status.serving, "out of service")
+    text = f"Node {node_id} is {state}"
     if status.serving in _DRAINED and _will_return_to_service(status):
-        return f": {status.lease.reason}"
-    return f": {status.state_changes[-1].reason}" if status.state_changes and status.state_changes[-1].reason else ""
-
-
-def _describe_return_deadline(status: NodeStatus) -> tuple[str | int, ...]:
-    return (
-        (". Its lease ends ", compute_lease_end_ms(status), ", unless renewed.")
-        if _will_return_to_service(status)
-        else (".",)
-    )
+        expires_ms = compute_lease_end_ms(status)
+        return (f"{text}: {status.lease.reason}", ". Its lease expires ", expires_ms, ", unless renewed.")
+    if status.state_changes and status.state_changes[-1].reason:
+        text += f": {status.state_changes[-1].reason}"
+    return (text, ".")
 
 
 # --- What is in a snapshot, and what will be deleted next?
 
 
 def build_retention_headline(plans: Mapping[str, Sequence[RetentionDecision]]) -> Headline:
-    """Return which snapshots will be deleted after the next backup of each policy. `plans` has them by policy."""
+    """Report which snapshots will be deleted after each policy's next backup. `plans` is keyed by policy name."""
     expiring = {name: [decision for decision in decisions if not decision.keep] for name, decisions in plans.items()}
-    parts: list[tuple[str | int, ...]] = []
+    sentences: list[Sentence] = []
     for name, decisions in expiring.items():
+        outcome = f"will be deleted after the next backup of policy {name}"
         if len(decisions) == 1:
-            parts.append(("The snapshot of ", decisions[0].at_ms, f" will be deleted after the next backup of {name}."))
+            sentences.append(("The snapshot from ", decisions[0].at_ms, f" {outcome}."))
         elif decisions:
-            text = (
-                f"{len(decisions)} snapshots will be deleted after the next backup of {name}, the oldest of them from "
-            )
-            parts.append((text, min(decision.at_ms for decision in decisions), "."))
-    if not parts:
+            oldest_ms = min(decision.at_ms for decision in decisions)
+            sentences.append((f"{len(decisions)} snapshots {outcome}. The oldest is from ", oldest_ms, "."))
+    if not sentences:
         return Headline(Urgency.GOOD, ("No snapshot will be deleted after the next backup.",))
-    return Headline(Urgency.GOOD, parts[0], tuple(parts[1:]))
+    return Headline(Urgency.GOOD, sentences[0], notes=tuple(sentences[1:]))
 
 
 # --- Where are my backups?
 
 
 def build_repositories_headline(repositories: Sequence[str]) -> Headline:
-    """Return which repositories have the newest snapshot."""
+    """Report where the newest snapshot is stored, given the repositories that hold an intact copy."""
     if not repositories:
-        return Headline(Urgency.NOTE, ("No repository that can be read has a snapshot of this cluster.",))
+        return Headline(Urgency.NOTE, ("No readable repository contains a snapshot of this cluster.",))
     if len(repositories) == 1:
-        remedy = (
-            "If that repository is lost, so is the backup. Add a copy at another site with `--copy-to` in a policy."
-        )
-        return Headline(Urgency.WARN, (f"The newest snapshot is only in {repositories[0]}.",), ((remedy,),))
-    return Headline(Urgency.GOOD, (f"The newest snapshot is in {' and '.join(repositories)}.",))
+        text = f"The newest snapshot is stored only in the {repositories[0]} repository."
+        remedy = "If that repository is lost, so is the backup. To keep an off-site copy, add `--copy-to` to a policy."
+        return Headline(Urgency.WARN, (text,), notes=((remedy,),))
+    names = " and ".join(repositories)
+    return Headline(Urgency.GOOD, (f"The newest snapshot is stored in the {names} repositories.",))
 
 
 # --- What did the last backup cost my clients?
 
 
 def build_impact_headline(job: Job | None) -> Headline:
-    """Return how a backup changed the latencies of client calls."""
+    """Report how a backup affected client latency. If the backup failed or was cancelled, report that first."""
     if job is None:
-        return Headline(Urgency.NOTE, ("No backup has ended yet.",))
+        return Headline(Urgency.NOTE, ("No backup has finished yet.",))
     if job.state == JobState.JOB_STATE_RUNNING:
         return Headline(Urgency.NOTE, ("This backup is still running.",))
+    impact = _describe_client_impact(job)
+    if not job.error.message:
+        return Headline(Urgency.GOOD, impact[0], notes=impact[1:])
+    if job.state == JobState.JOB_STATE_CANCELLED:
+        return Headline(Urgency.NOTE, ("The backup was cancelled.",), notes=impact, detail=job.error.message)
+    return Headline(Urgency.WARN, ("The backup failed.",), notes=impact, detail=job.error.message)
+
+
+def _describe_client_impact(job: Job) -> tuple[Sentence, ...]:
+    """Return sentences that compare the p99 latency of writes and reads during a backup with the latency before it."""
+    if not job.backup.clients.HasField("during"):
+        return (("No calls were measured.",),)
     during = job.backup.clients.during
     before = job.backup.clients.before
-    calls = [
-        f"{kind} took {format_duration(_get_p99_us(during, kind) / 1e6)}"
-        + (f" instead of {format_duration(_get_p99_us(before, kind) / 1e6)}" if getattr(before, kind) else "")
-        for kind in ("writes", "reads")
-        if getattr(during, kind)
-    ]
-    nothing = "Nothing: clients made no calls." if job.backup.clients.HasField("during") else "No calls were measured."
-    parts: list[tuple[str | int, ...]] = [(f"{', '.join(calls).capitalize()} (p99)." if calls else nothing,)]
-    if calls:
-        parts.append(
-            (f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}.",)
-        )
-    level = Urgency.GOOD
-    if job.error.message:
-        was_cancelled = job.state == JobState.JOB_STATE_CANCELLED
-        parts.insert(0, ("The backup was cancelled." if was_cancelled else "The backup failed.",))
-        level = Urgency.NOTE if was_cancelled else Urgency.WARN
-    return Headline(level, parts[0], tuple(parts[1:]), job.error.message)
+
+    comparisons = []
+    if during.writes:
+        baseline_us = before.writes_p99_us if before.writes else None
+        comparisons.append(_format_latency("writes", during.writes_p99_us, baseline_us))
+    if during.reads:
+        baseline_us = before.reads_p99_us if before.reads else None
+        comparisons.append(_format_latency("reads", during.reads_p99_us, baseline_us))
+    if not comparisons:
+        return (("Nothing: clients made no calls.",),)
+
+    latencies = ", ".join(comparisons).capitalize()
+    sample_size = f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}."
+    return ((f"{latencies} (p99).",), (sample_size,))
 
 
-def _get_p99_us(wait: ClientWait, kind: str) -> int:
-    return int(getattr(wait, f"{kind}_p99_us"))
+def _format_latency(kind: str, latency_us: int, baseline_us: int | None) -> str:
+    text = f"{kind} took {format_duration(latency_us / 1e6)}"
+    if baseline_us is not None:
+        text += f" instead of {format_duration(baseline_us / 1e6)}"
+    return text
 
 
 # --- What is in my database?
 
 
 def build_database_headline(database: Database) -> Headline:
-    """Return how much a database has."""
+    """Report how many records, classes and indexes a database contains."""
     records = sum(cluster.records for cluster in database.clusters)
     classes = format_amount(len(database.classes), "classes")
     indexes = format_amount(len(database.indexes), "indexes")

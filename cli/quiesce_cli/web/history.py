@@ -1,4 +1,4 @@
-"""The view History: the statements of a database, each with the command that undoes it."""
+"""The status page's History view, which lists a database's statements with the commands that undo them."""
 
 from __future__ import annotations
 
@@ -13,18 +13,26 @@ from quiesce.records.changes import format_statement_id
 from quiesce.rpc.conversion import to_datetime
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
 from quiesce_cli.json_forms import to_json_form
-from quiesce_cli.web.headlines import Headline, Urgency
+from quiesce_cli.web.headlines import Headline, Sentence, Urgency
 
 
 async def fetch_history(records: AsyncSnapshotRecords, database: str, options: Mapping[str, str]) -> dict[str, Any]:
-    """Return the newest statements that the options of a request select. The coordinator checks the user's rights."""
+    """Return a database's latest statements as JSON, filtered by the request's query parameters in `options`.
+
+    Unless `options` specifies a repository, use the first one that contains an archive. If none does, return a headline
+    that explains how to enable continuous backup. The coordinator checks the user's rights.
+    """
     try:
         filters: dict[str, Any] = {name: int(options.get(name) or 0) for name in ("until_ms", "min_records")}
     except ValueError:
-        raise InvalidRequest(detail="`until_ms` and `min_records` must be whole numbers") from None
+        raise InvalidRequest(detail="`until_ms` and `min_records` must be integers") from None
     filters["until"] = to_datetime(filters.pop("until_ms", 0))
-    # A user who may only read data cannot see which repository has the archive. The empty name is the main one.
-    for name in [options["repository"]] if options.get("repository") else ["", *await records.list_repositories()]:
+
+    # Try every repository by default, because a user who may only read data cannot look up where the archive is.
+    # The empty name selects the default repository.
+    requested = options.get("repository")
+    repositories = [requested] if requested else ["", *await records.list_repositories()]
+    for name in repositories:
         with suppress_errors(
             reasons.change_log_off,
             reasons.read_only_cluster,
@@ -32,16 +40,15 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
             reasons.unknown_repository,
             RepositoryMissing,
         ):
-            history = (
-                await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
-            ).proto
-            return _describe_history(history, name)
-    remedy = "It needs a policy with `--continuous`: see `quiesce policies update --help`."
+            history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
+            return _describe_history(history.proto, name)
+
+    remedy = "To enable continuous backup, add `--continuous` to a policy. See `quiesce policies update --help`."
     return {"answer": Headline(Urgency.NOTE, ("There is no history without continuous backup.",), ((remedy,),))}
 
 
 def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str, Any]:
-    parts: tuple[str | int, ...] = ("The archive has no such statement.",)
+    parts: Sentence = ("The archive contains no matching statements.",)
     if history.statements:
         parts = ("The newest statement in this list is from ", history.statements[0].first_ms, ".")
     statements = [
@@ -53,7 +60,7 @@ def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str,
 
 
 def _format_undo(statement: StatementSummary, repository: str) -> str:
-    """Return the command that brings back the records as they were. Empty: only the schema was changed."""
+    """Return the command that reverts a statement's changes to records, or "" if it changed only the schema."""
     words = [format_statement_id(statement.id), "--database", statement.database]
     if repository:
         words += ["--repository", repository]

@@ -1,7 +1,7 @@
-"""The view Backups: the schedules, the latest jobs, and the buttons that start and cancel a backup.
+"""The status page's Backups view: schedules, recent jobs, and the buttons that start and cancel a backup.
 
-The buttons call the coordinator with the token of the user who has logged in. So the coordinator checks the right and
-writes the audit log, as it does for `quiesce backup`. This process only decides whether to show the buttons.
+The buttons call the coordinator with the logged-in user's token, so the coordinator checks the user's rights and writes
+the audit log, just as it does for `quiesce backup`. This process only decides whether to show the buttons.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quiesce_core.server.access import Caller
 
 
 async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict[str, Any]:
-    """Return the schedules, the latest backups, and whether the user of these clients may start and cancel one."""
+    """Return the schedules, the recent backups, and whether the clients' user may start or cancel a backup."""
     policy_models, job_models, caller = await asyncio.gather(
         coordinator.policies.list(), coordinator.backups.list(limit=STATUS_RECENT_JOBS), _fetch_caller(client)
     )
@@ -42,19 +42,19 @@ async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict
 
 
 async def start_backup(request: WebRequest, coordinator: AsyncCoordinator) -> dict[str, Any]:
-    """Start a backup of all databases into the main repository, and return the id of its job.
+    """Start a backup of all databases to the default repository, and return its job id.
 
     Raises:
-        NotAllowed: the user lacks the right `backup`.
+        NotAllowed: the user does not have the `backup` right.
         LeaseInUse: another backup is running.
-        QuiesceError: the other refusals of `Backups.Create`.
+        QuiesceError: any other error from `Backups.Create`.
     """
     _require_json(request)
     try:
         async with asyncio.timeout(STATUS_REQUEST_S):
             job = await coordinator.backups.create()
     except TimeoutError:
-        raise DeadlineExceeded(operation="The start of the backup", seconds=STATUS_REQUEST_S) from None
+        raise DeadlineExceeded(operation="The request to start a backup", seconds=STATUS_REQUEST_S) from None
     return {"job_id": job.id}
 
 
@@ -62,7 +62,7 @@ async def cancel_backup(request: WebRequest, coordinator: AsyncCoordinator) -> d
     """Cancel the backup whose job id is in the path. Return its final state, because it may have succeeded first.
 
     Raises:
-        NotAllowed: the user lacks the right `backup` or `cancel`.
+        NotAllowed: the user does not have both the `backup` and `cancel` rights.
         UnknownJob: no backup has this id.
     """
     _require_json(request)
@@ -71,11 +71,11 @@ async def cancel_backup(request: WebRequest, coordinator: AsyncCoordinator) -> d
 
 
 def _require_json(request: WebRequest) -> None:
-    """Refuse a request that a form of another site could have sent.
+    """Require the JSON content type, as a defense against cross-site request forgery (CSRF).
 
-    The server has already refused foreign requests by their headers `Origin` and `Sec-Fetch-Site`. But an old browser
-    or a proxy may omit both, and a cluster without users needs no cookie. A foreign page can send this media type only
-    after a CORS preflight, which this server never allows.
+    The server already rejects cross-site requests based on `Origin` and `Sec-Fetch-Site`. However, an old browser or a
+    proxy may omit both headers, and a cluster without users requires no cookie. Another site can send this content type
+    only after a CORS preflight, which this server never allows.
     """
     media_type = to_lower_case(request.headers.get("content-type", "").partition(";")[0].strip())
     if media_type != "application/json":
@@ -83,7 +83,7 @@ def _require_json(request: WebRequest) -> None:
 
 
 async def _fetch_caller(client: AsyncClient) -> Caller | None:
-    """Return the current rights of the client's user. None: the cluster has no users, and allows everything."""
+    """Return the client's user with its current rights, or None if the cluster has no users and allows everything."""
     if not client.credentials["ca"]:
         return None
     return Caller.from_user((await client.users.who_am_i()).proto)

@@ -1,4 +1,4 @@
-"""The service `quiesce.v1.Query`: SQL for gRPC clients, with the sessions and the limits of the HTTP interface."""
+"""The `quiesce.v1.Query` service, which runs SQL for gRPC clients. It shares the HTTP server's sessions and limits."""
 
 from __future__ import annotations
 
@@ -32,20 +32,22 @@ from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import SOLE_USER
 
 QUERY_SERVICE = "quiesce.v1.Query"
-# Rows travel in messages of about this size, so that the first ones arrive early.
+# Rows are sent in messages of about this size, so that the client receives the first rows early.
 _BATCH_BYTES = 256 << 10
-# New roles of a user count after this time. Lost ones count at once, because the nodes check them, too.
+# A protobuf field tag, plus a length prefix of up to 5 bytes.
+_ROW_OVERHEAD_BYTES = 6
+# A new role takes effect within this time. Revocations apply immediately, because the nodes also check rights.
 _CALLER_TTL_S = 10.0
 
 
 class QueryService(query_pb2_grpc.QueryServicer):
-    """Runs statements in this process, as a client of the cluster with the token of the caller.
+    """Executes statements in this process, using the caller's token to access the cluster.
 
     Args:
-        sessions: keeps the clients for the tokens.
-        capacity: has the slots for statements.
-        cluster: addresses of the cluster's nodes.
-        shared: the client for all callers, if the cluster has no users.
+        sessions: caches one client per token.
+        capacity: limits the number of concurrent statements.
+        cluster: the node addresses.
+        shared: the client that all callers share if the cluster has no users.
     """
 
     def __init__(self, sessions: WebSessions, capacity: WebCapacity, cluster: str, shared: AsyncClient) -> None:
@@ -54,11 +56,11 @@ class QueryService(query_pb2_grpc.QueryServicer):
         self._cluster = cluster
         self._shared = None if shared.credentials["ca"] else shared
         self._credentials = shared.credentials
-        # The user of each client, and when to ask for it again.
+        # Caches each client's user, together with the entry's expiry on the monotonic clock.
         self._callers: WeakKeyDictionary[AsyncClient, tuple[Caller, float]] = WeakKeyDictionary()
 
     def create_authorizer(self) -> Authorizer | None:
-        """Return the guard that finds the caller before a request is read. The nodes check the rights again."""
+        """Return an authorizer that identifies callers before their requests are read. The nodes check rights again."""
         if self._shared is not None:
             return None
         authorizer = Authorizer(TrustedAuthorities(Path(self._credentials["ca"])).load_certificates)
@@ -66,7 +68,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
         return authorizer
 
     async def _find_caller(self, token: str, _confirmed: bool) -> Caller:
-        # The nodes have the token confirmed, for each read and write of the statement.
+        # `_confirmed` can be ignored, because the nodes confirm the token on each of the statement's reads and writes.
         with self._use_client(token) as client:
             caller, expires_s = self._callers.get(client, (None, 0.0))
             if caller is None or expires_s < time.monotonic():
@@ -76,13 +78,13 @@ class QueryService(query_pb2_grpc.QueryServicer):
 
     @contextlib.contextmanager
     def _use_client(self, token: str) -> Iterator[AsyncClient]:
-        """Provide the client for a token. Raises NotAuthenticated."""
+        """Yield the client for a token, and drop it from the cache if the block raises NotAuthenticated."""
         if self._shared is not None:
             yield self._shared
             return
         # A client without a token would have the rights of this process.
         if not token.strip():
-            raise NotAuthenticated(detail="the call has no token")
+            raise NotAuthenticated(detail="no token was provided")
         with contextlib.ExitStack() as cleanup:
             client = self._sessions.get_client_for_token(token, self._create_client, cleanup)
             try:
@@ -97,7 +99,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
     async def Select(  # noqa: N802
         self, request: query_pb2.SelectRequest, context: Context
     ) -> AsyncGenerator[query_pb2.SelectResponse, None]:
-        """Yield the rows of a SELECT in batches."""
+        """Run a SELECT in a worker thread and stream its rows in batches. One deadline covers the whole stream."""
         deadline_s = _compute_deadline_s()
         max_bytes = min(_BATCH_BYTES, get_max_response_bytes(request))
 
@@ -119,7 +121,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
                 yield batch
 
     async def Command(self, request: query_pb2.CommandRequest, context: Context) -> query_pb2.CommandResponse:  # noqa: N802
-        """Run a statement that changes something, or a script."""
+        """Run a write statement or a script. Once started, it continues even if the caller disconnects."""
 
         async def run_statement(admitted: asyncio.Event) -> query_pb2.CommandResponse:
             deadline_s = _compute_deadline_s()
@@ -129,12 +131,12 @@ class QueryService(query_pb2_grpc.QueryServicer):
 
         admitted = asyncio.Event()
         running = asyncio.create_task(run_statement(admitted))
-        # If the caller has disconnected, asyncio would log an error that was never read.
+        # Retrieve any exception, or asyncio would log it as "never retrieved" after the caller disconnects.
         running.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             return await asyncio.shield(running)
         finally:
-            # A change that has begun is completed. One that still waits must not outlive the slot of its call.
+            # A statement that is still queued must not outlive its call, whose slot is what bounds the queue.
             if not admitted.is_set():
                 running.cancel()
 
@@ -142,16 +144,17 @@ class QueryService(query_pb2_grpc.QueryServicer):
     async def _admit_call(
         self, context: Context, *, streams: bool
     ) -> AsyncGenerator[tuple[AsyncClient, StatementThread], None]:
-        """Wait for a slot, and provide the client of the caller and the thread for its statement.
+        """Wait for a statement slot, then yield the caller's client and a thread to run the statement.
 
         Raises:
-            NotAuthenticated: the call has no valid token.
-            ServerOverloaded: there was no slot in time.
+            NotAuthenticated: the token is missing or invalid.
+            ServerOverloaded: no slot became available in time.
         """
         authorization = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
         caller = CALLER.get()
         has_token = isinstance(authorization, str) and authorization.startswith(BEARER)
-        with self._use_client(str(authorization).removeprefix(BEARER) if has_token else "") as client:
+        token = str(authorization).removeprefix(BEARER) if has_token else ""
+        with self._use_client(token) as client:
             FORWARDED_HOST.set(get_peer_host(context))
             principal = SOLE_USER if caller is None else caller.principal
             async with self._capacity.admit_statement(principal, streams=streams) as thread:
@@ -161,9 +164,12 @@ class QueryService(query_pb2_grpc.QueryServicer):
 def _run_command(
     client: AsyncClient, thread: StatementThread, request: query_pb2.CommandRequest
 ) -> query_pb2.CommandResponse:
-    result = execute_command(
-        client.raw, thread, request.database, request.statement, *_decode_parameters(request.parameters)
-    )
+    """Execute a write statement or script in the worker thread, and build the gRPC response.
+
+    If the response exceeds the caller's size limit, raise an error that also reports any change to the database.
+    """
+    values, named = _decode_parameters(request.parameters)
+    result = execute_command(client.raw, thread, request.database, request.statement, values, named)
     created = [
         records_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)
         for row in result.records
@@ -173,7 +179,7 @@ def _run_command(
         response = query_pb2.CommandResponse(count=result.count, created=created, batches=result.batches)
         size_bytes = response.ByteSize()
         limit = get_max_response_bytes(request)
-        # Row by row, because the memory of messages is not Python's, and so does not count for the statement.
+        # Check the size after each row. Protobuf allocates outside Python, so the statement's memory limit misses it.
         for message in map(row_to_message, result.rows):
             if size_bytes > limit:
                 break
@@ -190,7 +196,7 @@ def _compute_deadline_s() -> float:
 
 @contextlib.asynccontextmanager
 async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None, None]:
-    """Raise DeadlineExceeded at this time of the event loop."""
+    """Raise DeadlineExceeded if the block is still running at `deadline_s` on the event loop's clock."""
     try:
         async with asyncio.timeout_at(deadline_s):
             yield
@@ -204,8 +210,7 @@ def _batch_rows(rows: Iterator[SqlRow], max_bytes: int) -> Iterator[query_pb2.Se
     size_bytes = 0
     for row in rows:
         message = row_to_message(row)
-        # Each row has a tag and a length of up to 5 bytes.
-        row_bytes = message.ByteSize() + 6
+        row_bytes = message.ByteSize() + _ROW_OVERHEAD_BYTES
         if batch.rows and size_bytes + row_bytes > max_bytes:
             yield batch
             batch = query_pb2.SelectResponse()
@@ -217,7 +222,7 @@ def _batch_rows(rows: Iterator[SqlRow], max_bytes: int) -> Iterator[query_pb2.Se
 
 
 def create_query_server(address: str, certificate: tuple[bytes, bytes] | None, service: QueryService) -> RpcServer:
-    """Return the server for gRPC clients. `certificate` is the key and the certificate; None: plain text."""
+    """Create the gRPC server. `certificate` is a (private key, certificate) pair, or None to disable TLS."""
     credentials = None if certificate is None else grpc.ssl_server_credentials([certificate])
     server = RpcServer(address, credentials=lambda: credentials, make_authorizer=service.create_authorizer)
     intake = server.create_intake(server.admission.create_pool("query_calls", HTTP_REQUESTS))
@@ -226,28 +231,29 @@ def create_query_server(address: str, certificate: tuple[bytes, bytes] | None, s
 
 
 def _decode_parameters(text: bytes) -> tuple[list[Any], dict[str, Any]]:
-    """Return the values for `?` and for `:name`. Raises InvalidDocument."""
+    """Decode a JSON array into values for `?`, or a JSON object into values for `:name`. Raises InvalidDocument."""
     if not text:
         return [], {}
     if text.lstrip().startswith(b"["):
-        return convert_rid_strings(decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
+        # Wrap the array, because the decoder only accepts an object.
+        wrapper = decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")
+        return convert_rid_strings(wrapper["?"]), {}
     return [], dict(convert_rid_strings(decode_submitted_document(text, where="`parameters`")))
 
 
 def row_to_message(row: SqlRow) -> query_pb2.Row:
-    """Return a row as clients get it."""
+    """Convert a result row to its protobuf message."""
     if not isinstance(row, RecordRow):
         return query_pb2.Row(body=encode_columns(_replace_rows_with_links(dict(row.items())), where="the row"))
-    blob = row.kind is RecordKind.BLOB
-    body = row.document["value"] if blob else encode_document(row.document)
+    body = row.document["value"] if row.kind is RecordKind.BLOB else encode_document(row.document)
     if row.rid.position < 0:
-        # The transaction has not kept this new record, so it has no id.
+        # The transaction did not store this new record, so it has no permanent id.
         return query_pb2.Row(body=body)
     return query_pb2.Row(id=row.rid.to_proto(), version=row.version, kind=row.kind.value, body=body)
 
 
 def _replace_rows_with_links(value: Any) -> Any:
-    """Return a computed value as a record could hold it: a record in it becomes a link."""
+    """Make a computed value encodable: nested records become links, and rows without an id become documents."""
     if isinstance(value, SqlRow):
         return value.rid or Document((name, _replace_rows_with_links(item)) for name, item in value.items())
     if type(value) in (dict, Document):

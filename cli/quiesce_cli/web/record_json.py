@@ -1,7 +1,7 @@
-"""The JSON of OrientDB's HTTP interface: records and rows as answers have them, and documents as clients send them.
+"""Converts records to and from the JSON format of OrientDB's HTTP interface.
 
-It is almost the JSON of an export. But dates are texts in the time zone of the database, a text that looks like a
-record id is a link, and an object with a record id is a link to that record.
+The format differs from the export format in three ways: dates are strings in the database's time zone, a string that
+looks like a record id is a link, and a nested object with a record id is a link to that record.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ from quiesce.sql.times import attach_time_zone
 from quiesce_cli.web.requests import encode_json
 from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
 
-# Without leading zeros: as a link, a text such as `#007:01` would lose them.
+# Leading zeros do not match, because converting a string such as `#007:01` to a link would drop them.
 _RID = re.compile(r"#(?:0|[1-9][0-9]{0,4}):(?:0|[1-9][0-9]{0,18})")
 _MAX_VERSION_DIGITS = 20
-# The codes of `@fieldTypes`. Other types follow from the JSON.
+# The type codes used in `@fieldTypes`. All other types can be inferred from the JSON value.
 _FIELD_TYPE_CODES: dict[type, str] = {
     Byte: "b",
     Short: "s",
@@ -62,7 +62,7 @@ _FIELD_TYPE_CODES: dict[type, str] = {
     Decimal: "c",
     datetime: "t",
     Instant: "t",
-    # As in OrientDB, which writes both like this.
+    # OrientDB uses the same code for dates and datetimes.
     date: "t",
     bytes: "b",
     Custom: "u",
@@ -77,7 +77,7 @@ _FIELD_TYPE_CODES: dict[type, str] = {
 
 
 def row_to_json(row: SqlRow) -> dict[str, Any]:
-    """Return a row as an object for JSON. A record has its id, version, class and types too."""
+    """Convert a row to a JSON object. For a record, include its id, version, class and field types."""
     if not isinstance(row, RecordRow):
         return {name: _value_to_json(value) for name, value in row.items()}
     head = {"@type": "b" if row.kind is RecordKind.BLOB else "d", "@rid": str(row.rid), "@version": row.version}
@@ -85,7 +85,7 @@ def row_to_json(row: SqlRow) -> dict[str, Any]:
 
 
 def graph_element_to_json(row: RecordRow) -> dict[str, Any]:
-    """Return a vertex or an edge for the result of a query in the mode `graph`: without version, types and nulls."""
+    """Convert a vertex or an edge for a query in `graph` mode, which omits the version, field types and nulls."""
     fields = {name: _value_to_json(value) for name, value in row.items() if value is not None}
     return {"@rid": str(row.rid), "@class": row.class_name, **fields}
 
@@ -97,16 +97,19 @@ def _document_to_json(document: Document) -> dict[str, Any]:
         if name == "@class":
             continue
         fields[name] = _value_to_json(value, in_record=True)
-        code = (
-            "l" if type(value) is int and not -(1 << 31) <= value < 1 << 31 else _FIELD_TYPE_CODES.get(type(value), "")
-        )
+        needs_64_bits = type(value) is int and not -(1 << 31) <= value < 1 << 31
+        code = "l" if needs_64_bits else _FIELD_TYPE_CODES.get(type(value), "")
         if code:
             types.append(f"{name}={code}")
     return fields | ({"@fieldTypes": ",".join(types)} if types else {})
 
 
 def _value_to_json(value: Any, *, in_record: bool = False) -> Any:
-    """Return a value that JSON can hold. Inside a record, an embedded document names its types."""
+    """Recursively convert a field value to types that JSON can represent.
+
+    Links, dates, binary data and non-finite numbers become strings. With `in_record`, embedded documents also get
+    OrientDB's attributes, such as `@fieldTypes`.
+    """
     match value:
         case RID():
             return str(value)
@@ -138,13 +141,13 @@ def _value_to_json(value: Any, *, in_record: bool = False) -> Any:
 
 
 class SubmittedDocument:
-    """A document that a client has sent, with its `@rid` and `@version` if it has them."""
+    """A document from a request body. `rid`, `version` and `class_name` are None if the client omitted them."""
 
     def __init__(self, body: bytes) -> None:
-        """Read JSON.
+        """Parse a JSON body, and convert nested records and record id strings to links.
 
         Raises:
-            InvalidDocument: it is not a JSON object, or it cannot be a record.
+            InvalidDocument: the body is not a JSON object, or is not a valid record.
         """
         try:
             fields = parse_json(body)
@@ -152,35 +155,37 @@ class SubmittedDocument:
             raise InvalidDocument(where="the request", detail=error) from None
         if not isinstance(fields, JsonPairs):
             raise InvalidDocument(where="the request", detail="it is not a JSON object")
+
         named = dict(fields)
         rid = named.get("@rid")
         self.rid = RID(rid) if isinstance(rid, str) and _RID.fullmatch(rid) else None
         self.version = parse_version(str(named.get("@version", "")))
         self.class_name = named.get("@class")
         if not isinstance(self.class_name, str | None):
-            raise InvalidDocument(where="the request", detail="@class is not a text")
+            raise InvalidDocument(where="the request", detail="@class must be a string")
+
         text = format_json(JsonPairs((name, _replace_records_with_rids(value)) for name, value in fields)).encode()
         self.document = convert_rid_strings(decode_submitted_document(text))
         self._submitted_json = decode_submitted_json(text, Any)
 
     def set_time_zone(self, zone: tzinfo) -> None:
-        """Read the texts that `@fieldTypes` declares as times in the time zone of the database."""
-        self.document = _reread_time_texts(self.document, self._submitted_json, zone)
+        """Interpret the date strings that `@fieldTypes` declares as local times in `zone`, the database's time zone."""
+        self.document = _localize_time_strings(self.document, self._submitted_json, zone)
 
     def restore_unchanged_fields(self, stored: RecordRow) -> None:
-        """Replace each field that the client has sent back as it was served by the stored value.
+        """Keep the stored value of every field that the client sent back unchanged.
 
-        The JSON lacks some of the types and the milliseconds. So a client that changes one field and sends the whole
-        record must not change the others.
+        The JSON format loses milliseconds and some type information. Without this step, a client that edits one field
+        and sends back the whole record would also alter other fields.
         """
         served = decode_submitted_json(encode_json(row_to_json(stored)), Any)
         for name, value in stored.items():
-            if name in self._submitted_json and _is_sent_back(self._submitted_json[name], served[name]):
+            if name in self._submitted_json and _is_unchanged_json(self._submitted_json[name], served[name]):
                 self.document[name] = value
 
 
 def parse_version(text: str) -> int | None:
-    """Return the version of a record, or None if the text is no number. Raises InvalidRequest."""
+    """Parse a record version, or return None if `text` is not a number. Raises InvalidRequest if it is too large."""
     if not text.isdecimal():
         return None
     if len(text) > _MAX_VERSION_DIGITS:
@@ -189,7 +194,7 @@ def parse_version(text: str) -> int | None:
 
 
 def decode_submitted_json(text: bytes, json_type: Any, where: str = "the request") -> Any:
-    """Decode JSON of a client. Its numbers keep all digits for a DECIMAL. Raises InvalidDocument."""
+    """Decode a client's JSON, preserving all digits in case a number is stored as a DECIMAL. Raises InvalidDocument."""
     try:
         return msgspec.json.Decoder(json_type, float_hook=_parse_fraction).decode(text)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -205,13 +210,14 @@ def _parse_fraction(text: str) -> float | Decimal:
 
 
 def decode_submitted_document(text: bytes, where: str = "the record") -> Document:
-    """Decode a document of a client. Its numbers keep all digits for a DECIMAL. Raises InvalidDocument."""
+    """Decode a client's document, preserving all digits for DECIMAL properties. Raises InvalidDocument."""
     document = decode_document(text, where=where)
     restored: Document = _restore_digits(document, decode_submitted_json(text, Any, where))
     return restored
 
 
 def _restore_digits(value: Any, submitted: Any) -> Any:
+    """Replace each rounded float in `value` with its counterpart in `submitted`, which retains the original digits."""
     if type(value) in (dict, Document) and isinstance(submitted, dict):
         return type(value)((key, _restore_digits(item, submitted.get(key))) for key, item in value.items())
     if type(value) is list and isinstance(submitted, list):
@@ -219,30 +225,33 @@ def _restore_digits(value: Any, submitted: Any) -> Any:
     return submitted if type(value) is float and isinstance(submitted, RoundedDouble) else value
 
 
-def _is_sent_back(submitted: Any, served: Any) -> bool:
-    """Return whether two values of JSON are equal. A client may have rounded a number to a DOUBLE."""
+def _is_unchanged_json(submitted: Any, served: Any) -> bool:
+    """Return whether two JSON values are equal, allowing for a client that rounded a number to a DOUBLE."""
     if isinstance(submitted, dict) and isinstance(served, dict):
-        return submitted.keys() == served.keys() and all(_is_sent_back(submitted[key], served[key]) for key in served)
+        return submitted.keys() == served.keys() and all(
+            _is_unchanged_json(submitted[key], served[key]) for key in served
+        )
     if isinstance(submitted, list) and isinstance(served, list):
-        return len(submitted) == len(served) and all(map(_is_sent_back, submitted, served))
+        return len(submitted) == len(served) and all(map(_is_unchanged_json, submitted, served))
     if isinstance(submitted, RoundedDouble) and is_number(served):
         return bool(convert(submitted, ValueType.DECIMAL) == convert(served, ValueType.DECIMAL))
-    # In Python, 1 equals true.
+    # Compare the types too, because `1 == True` in Python.
     return bool(submitted == served) and isinstance(submitted, bool) is isinstance(served, bool)
 
 
-def _reread_time_texts(value: Any, submitted: Any, zone: tzinfo) -> Any:
+def _localize_time_strings(value: Any, submitted: Any, zone: tzinfo) -> Any:
+    """Attach `zone` to each datetime in `value` that was submitted as a date string rather than as a number."""
     if isinstance(value, datetime) and isinstance(submitted, str) and not submitted.lstrip("-").isdigit():
         return attach_time_zone(value, zone)
     if isinstance(value, dict) and isinstance(submitted, dict):
-        return type(value)((key, _reread_time_texts(item, submitted.get(key), zone)) for key, item in value.items())
+        return type(value)((key, _localize_time_strings(item, submitted.get(key), zone)) for key, item in value.items())
     if type(value) is list and isinstance(submitted, list):
-        return [_reread_time_texts(*pair, zone) for pair in zip(value, submitted, strict=True)]
+        return [_localize_time_strings(*pair, zone) for pair in zip(value, submitted, strict=True)]
     return value
 
 
 def _replace_records_with_rids(value: Any) -> Any:
-    """Replace objects with a record id by this id: clients send whole records for links."""
+    """Replace each object that contains a `@rid` with that id, because clients send whole records in place of links."""
     if isinstance(value, JsonPairs):
         rid = dict(value).get("@rid")
         if isinstance(rid, str) and _RID.fullmatch(rid):
@@ -252,7 +261,7 @@ def _replace_records_with_rids(value: Any) -> Any:
 
 
 def convert_rid_strings(value: Any) -> Any:
-    """Replace texts such as `#12:0` by links."""
+    """Recursively convert strings such as `#12:0` to links."""
     if isinstance(value, str):
         return RID(value) if _RID.fullmatch(value) else value
     if type(value) is list:

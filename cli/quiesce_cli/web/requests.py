@@ -1,4 +1,4 @@
-"""One request: what the functions for the paths get, the limits of its memory, and errors in OrientDB's form."""
+"""Building blocks for HTTP handlers: the request object with its memory and time limits, and OrientDB-style errors."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import IO, Any, TypeVar
+from typing import IO, Any, NamedTuple, TypeVar
 
 import msgspec
 from starlette.datastructures import Headers, QueryParams
@@ -40,7 +40,7 @@ from quiesce.limits import (
     HTTP_IMPORT_BYTES,
     HTTP_RESPONSE_BYTES,
     HTTP_STATEMENT_S,
-    HTTP_STRANGER_BYTES,
+    HTTP_UNAUTHENTICATED_BYTES,
     MEBIBYTE,
 )
 from quiesce_cli.json_forms import encode_hook
@@ -51,16 +51,16 @@ Result = TypeVar("Result")
 
 JSON = "application/json; charset=utf-8"
 TEXT = "text/plain; charset=utf-8"
-# A body or an answer of this size is harmless, even on all connections together.
+# Request and response bodies up to this size are harmless, even if every connection holds one.
 SMALL_BODY_BYTES = 64 << 10
-# Bytes of memory for each byte of a body: a list of small values needs that much after it is decoded.
+# A decoded body can take this many times its size in memory, as a list of small values does.
 _DECODED_SIZE_FACTOR = 32
-# Decimals keep their digits.
+# Decimals are encoded without loss of precision.
 encode_json = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_hook).encode
 
 
 class HttpError(Exception):
-    """An answer with an error status that is not about data: log-in, unknown path, foreign page."""
+    """An HTTP-level error, such as a failed login, an unknown path or a cross-site request."""
 
     def __init__(self, status: HTTPStatus, content: str, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(content)
@@ -71,7 +71,7 @@ class HttpError(Exception):
 
 @dataclass(eq=False, slots=True)
 class WebSession:
-    """The log-in of one user to one database. `client` has the user's rights, and `principal` its shares."""
+    """A user's session for one database. `client` uses the user's token, and resources are charged to `principal`."""
 
     user: str
     database: str
@@ -81,10 +81,10 @@ class WebSession:
 
 
 class WebRequest:
-    """A request of a client with its session.
+    """An admitted HTTP request and its session, as passed to a handler.
 
-    `arguments` are the parts of the path after its first name: `/document/shop/12:0` has `["shop", "12:0"]`.
-    `cleanup` ends after the answer is sent, or cannot be sent.
+    `arguments` are the path segments after the endpoint name, such as `["shop", "12:0"]` for `/document/shop/12:0`.
+    `cleanup` is closed once the response has been sent, or sending has failed.
     """
 
     def __init__(
@@ -95,51 +95,57 @@ class WebRequest:
         capacity: WebCapacity,
         cleanup: contextlib.ExitStack,
     ) -> None:
+        """Bundle an HTTP request with the session and resources that its handler needs."""
         self.method = request.method
         self.headers: Headers = request.headers
         self.options: QueryParams = request.query_params
+        # The path segments after the endpoint name.
         self.arguments = arguments
-        # Set by a statement that changes nothing, so that it can be cancelled without harm.
+        # Set once the statement is known to be read-only, and therefore safe to cancel.
         self.read_only = False
-        # Whether the request has changed something. Its errors must then not say that nothing was changed.
+        # Set after a write, so that a later error does not claim that nothing was changed.
         self.changed = False
         self.session = session
+        # The server's shared limits on memory and concurrent work.
         self.capacity = capacity
+        # Releases this request's resources after the response.
         self.cleanup = cleanup
         self._request = request
+        # This request's memory reservation, if it has one.
         self._memory: Slot | None = None
 
     def get_path_argument(self, index: int, default: str = "") -> str:
-        """Return a part of the path, or `default` if the path is shorter."""
+        """Return a path segment, or `default` if the path is too short."""
         return self.arguments[index] if index < len(self.arguments) else default
 
     async def read_body(self) -> bytes:
-        """Read the body.
+        """Read the whole body, and reserve the memory needed to decode it.
 
         Raises:
-            RequestTooLarge: it has more than HTTP_BODY_BYTES, or a stranger's more than HTTP_STRANGER_BYTES.
-            DeadlineExceeded: it did not arrive in time.
-            ServerOverloaded: the caller has used up its share of the memory.
+            RequestTooLarge: the body exceeds HTTP_BODY_BYTES, or HTTP_UNAUTHENTICATED_BYTES without a login.
+            DeadlineExceeded: the body did not arrive in time.
+            ServerOverloaded: the caller has used up its share of memory.
         """
-        is_stranger = self.session.principal.caller_class is CallerClass.STRANGER
+        is_unauthenticated = self.session.principal.caller_class is CallerClass.UNAUTHENTICATED
+        max_bytes = HTTP_UNAUTHENTICATED_BYTES if is_unauthenticated else HTTP_BODY_BYTES
         chunks = []
         async with _enforce_body_deadline():
-            async for chunk in self._stream_body(HTTP_STRANGER_BYTES if is_stranger else HTTP_BODY_BYTES):
+            async for chunk in self._stream_body(max_bytes):
                 self.reserve_memory(_DECODED_SIZE_FACTOR * len(chunk))
                 chunks.append(chunk)
         return b"".join(chunks)
 
     async def parse_body(self, parse: Callable[[bytes], Result]) -> Result:
-        """Read and parse the body. A large one is parsed in a thread, because all other requests would wait."""
+        """Read and parse the body. A large body is parsed in a thread, to avoid blocking the event loop."""
         body = await self.read_body()
         return parse(body) if len(body) <= SMALL_BODY_BYTES else await self.run_in_thread(lambda _: parse(body))
 
     async def save_body(self, file: IO[bytes]) -> None:
-        """Write the body to a file. It may be larger than memory.
+        """Stream the body to a file without holding it in memory.
 
         Raises:
-            RequestTooLarge: it has more than HTTP_IMPORT_BYTES.
-            DeadlineExceeded: nothing has arrived for HTTP_BODY_S seconds.
+            RequestTooLarge: the body exceeds HTTP_IMPORT_BYTES.
+            DeadlineExceeded: no data arrived for HTTP_BODY_S seconds.
             FileUnusable: the disk is full.
         """
         try:
@@ -149,19 +155,21 @@ class WebRequest:
                     deadline.reschedule(asyncio.get_running_loop().time() + HTTP_BODY_S)
             file.flush()
         except OSError as error:
-            raise FileUnusable(file="the body of the request", detail=error.strerror or error) from None
+            raise FileUnusable(file="The request body", detail=error.strerror or error) from None
 
     async def _stream_body(self, max_bytes: int) -> AsyncIterator[bytes]:
         size_bytes = 0
         async for chunk in self._request.stream():
             size_bytes += len(chunk)
             if size_bytes > max_bytes:
-                limit, unit = (max_bytes // MEBIBYTE, "MiB") if max_bytes >= MEBIBYTE else (max_bytes >> 10, "KiB")
-                raise reasons.request_too_large(method=self._request.scope["path"][:100], limit=limit, unit=unit)
+                path = self._request.scope["path"][:100]
+                if max_bytes >= MEBIBYTE:
+                    raise reasons.request_too_large(method=path, limit=max_bytes // MEBIBYTE, unit="MiB")
+                raise reasons.request_too_large(method=path, limit=max_bytes // 1024, unit="KiB")
             yield chunk
 
     def reserve_memory(self, size_bytes: int) -> None:
-        """Count bytes that this request keeps in memory until its answer is sent. Only the event loop may call this.
+        """Charge memory to the caller until the response is sent. Call this only from the event loop.
 
         Raises:
             ServerOverloaded: the caller has used up its share.
@@ -172,23 +180,28 @@ class WebRequest:
             self._memory = self.cleanup.enter_context(self.capacity.memory.acquire(self.session.principal, size_bytes))
 
     async def run_in_thread(self, work: Callable[[StatementThread], Result]) -> Result:
-        """Run SQL in a worker thread. It waits for a slot, and its memory is limited.
+        """Wait for a statement slot, then run `work` in a worker thread with limits on memory and time.
 
-        If the client closes the connection, a statement that only reads is cancelled. A change is completed.
+        If the client disconnects, a read-only statement is cancelled, but a write runs to completion.
 
         Raises:
-            DeadlineExceeded: it took more than HTTP_STATEMENT_S seconds.
-            StatementTooLarge, ServerOverloaded: it needs too much memory, or got no slot.
-            ClientDisconnect: there is no client any more.
+            DeadlineExceeded: the statement took longer than HTTP_STATEMENT_S seconds.
+            StatementTooLarge: the statement needs too much memory.
+            ServerOverloaded: no slot became available in time.
+            ClientDisconnect: the client closed the connection.
         """
 
         async def run_statement() -> Result:
             async with self.capacity.admit_statement(self.session.principal) as thread:
                 return await thread.run_statement(lambda: work(thread))
 
+        def cancel_if_read_only(_: object) -> None:
+            if self.read_only:
+                statement_task.cancel()
+
         statement_task = asyncio.create_task(run_statement())
         disconnect_task = asyncio.create_task(self._wait_for_disconnect())
-        disconnect_task.add_done_callback(lambda _: statement_task.cancel() if self.read_only else None)
+        disconnect_task.add_done_callback(cancel_if_read_only)
         try:
             async with asyncio.timeout(HTTP_STATEMENT_S):
                 return await statement_task
@@ -202,7 +215,7 @@ class WebRequest:
             disconnect_task.cancel()
 
     async def _wait_for_disconnect(self) -> None:
-        """Wait until the client has closed the connection. The body must have been read."""
+        """Wait until the client disconnects. Read the body first, because this discards any remaining data."""
         while (await self._request.receive())["type"] != "http.disconnect":
             pass
 
@@ -217,46 +230,53 @@ async def _enforce_body_deadline() -> AsyncGenerator[asyncio.Timeout]:
 
 
 class ResponseBuffer:
-    """Collects the text of an answer, and limits its size."""
+    """Accumulates a response body and enforces its size limit."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         self._size = 0
 
     def write(self, chunk: bytes) -> None:
-        """Add bytes.
+        """Append bytes to the body.
 
         Raises:
-            StatementTooLarge: the answer would have more than HTTP_RESPONSE_BYTES.
+            StatementTooLarge: the response would exceed HTTP_RESPONSE_BYTES.
         """
         self._size += len(chunk)
         if self._size > HTTP_RESPONSE_BYTES:
             raise reasons.statement_too_large(
-                limit=HTTP_RESPONSE_BYTES // MEBIBYTE, unit="MiB", purpose="the answer", remedy="add a LIMIT"
+                limit=HTTP_RESPONSE_BYTES // MEBIBYTE, unit="MiB", purpose="the response", remedy="add a LIMIT"
             )
         self._parts.append(chunk)
 
     def write_json_items(self, values: Iterable[Any]) -> None:
-        """Add values as the items of a JSON list, without its brackets."""
+        """Append comma-separated JSON values. The caller writes the enclosing brackets."""
         separator = b""
         for value in values:
             self.write(separator + encode_json(value))
             separator = b", "
 
     def to_bytes(self) -> bytes:
-        """Return all bytes."""
+        """Return the complete body."""
         return b"".join(self._parts)
 
 
 def build_json_response(
     value: Any, status: HTTPStatus = HTTPStatus.OK, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """Return an answer with a JSON value."""
+    """Return a response with `value` encoded as JSON."""
     return Response(encode_json(value), status, headers, media_type=JSON)
 
 
-# The HTTP status of an error that is not retryable, and OrientDB's class for it. Clients read the class from the
-# beginning of the text. The first match counts.
+class _ErrorMapping(NamedTuple):
+    """How to report some kinds of non-retryable error to OrientDB clients."""
+
+    kinds: tuple[ErrorKind, ...]
+    status: HTTPStatus
+    # Clients read OrientDB's exception class from the start of the message.
+    prefix: str
+
+
 _CORE = "com.orientechnologies.orient.core"
 _INVALID_EXPORT_ERRORS = (
     reasons.malformed_export,
@@ -266,33 +286,40 @@ _INVALID_EXPORT_ERRORS = (
     reasons.duplicate_key_in_export,
     reasons.unfit_record_in_export,
 )
-_ERROR_MAPPINGS: list[tuple[tuple[ErrorKind, ...], HTTPStatus, str]] = [
-    ((NotAuthenticated, NotAllowed), HTTPStatus.UNAUTHORIZED, f"{_CORE}.exception.OSecurityAccessException"),
-    ((StaleVersion,), HTTPStatus.CONFLICT, f"{_CORE}.exception.OConcurrentModificationException"),
-    ((UnknownRecord,), HTTPStatus.NOT_FOUND, f"{_CORE}.exception.ORecordNotFoundException"),
-    ((InvalidStatement, StatementNotSupported), HTTPStatus.BAD_REQUEST, "Error parsing query"),
-    (_INVALID_EXPORT_ERRORS, HTTPStatus.BAD_REQUEST, f"{_CORE}.db.tool.ODatabaseImportException"),
-    ((DuplicateKey,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.storage.ORecordDuplicatedException"),
-    ((ConstraintViolated,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OValidationException"),
-    ((UnknownDatabase,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OStorageException"),
-    ((DatabaseExists,), HTTPStatus.CONFLICT, f"{_CORE}.exception.ODatabaseException"),
-    ((reasons.request_too_large,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"{_CORE}.exception.ODatabaseException"),
-    ((QuiesceError,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OCommandExecutionException"),
+# The first matching entry is used.
+_ERROR_MAPPINGS = [
+    _ErrorMapping(
+        (NotAuthenticated, NotAllowed), HTTPStatus.UNAUTHORIZED, f"{_CORE}.exception.OSecurityAccessException"
+    ),
+    _ErrorMapping((StaleVersion,), HTTPStatus.CONFLICT, f"{_CORE}.exception.OConcurrentModificationException"),
+    _ErrorMapping((UnknownRecord,), HTTPStatus.NOT_FOUND, f"{_CORE}.exception.ORecordNotFoundException"),
+    _ErrorMapping((InvalidStatement, StatementNotSupported), HTTPStatus.BAD_REQUEST, "Error parsing query"),
+    _ErrorMapping(_INVALID_EXPORT_ERRORS, HTTPStatus.BAD_REQUEST, f"{_CORE}.db.tool.ODatabaseImportException"),
+    _ErrorMapping((DuplicateKey,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.storage.ORecordDuplicatedException"),
+    _ErrorMapping((ConstraintViolated,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OValidationException"),
+    _ErrorMapping((UnknownDatabase,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OStorageException"),
+    _ErrorMapping((DatabaseExists,), HTTPStatus.CONFLICT, f"{_CORE}.exception.ODatabaseException"),
+    _ErrorMapping(
+        (reasons.request_too_large,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"{_CORE}.exception.ODatabaseException"
+    ),
+    _ErrorMapping((QuiesceError,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OCommandExecutionException"),
 ]
 
 
 def build_error_response(error: QuiesceError | HttpError) -> Response:
-    """Return an error in OrientDB's form: `{"errors": [{"code": ..., "reason": ..., "content": ...}]}`."""
+    """Return an error response in OrientDB's format: `{"errors": [{"code": ..., "reason": ..., "content": ...}]}`."""
     if isinstance(error, HttpError):
         status = error.status
         content = error.content
         headers = error.headers
+    elif error.retryable:
+        status = HTTPStatus.SERVICE_UNAVAILABLE
+        content = f"{_CORE}.exception.ODatabaseException: {error.message()}"
+        headers = None
     else:
-        status, name = next((status, name) for kinds, status, name in _ERROR_MAPPINGS if is_error(error, *kinds))
-        if error.retryable:
-            status = HTTPStatus.SERVICE_UNAVAILABLE
-            name = f"{_CORE}.exception.ODatabaseException"
-        content = f"{name}: {error.message()}"
+        mapping = next(mapping for mapping in _ERROR_MAPPINGS if is_error(error, *mapping.kinds))
+        status = mapping.status
+        content = f"{mapping.prefix}: {error.message()}"
         headers = None
     reason = status.phrase if status is HTTPStatus.UNAUTHORIZED else status
     description = {"code": status, "reason": reason, "content": content}

@@ -1,4 +1,7 @@
-"""The HTTP server: checks requests, finds their sessions, and calls the functions for their paths."""
+"""The HTTP server of `quiesce web`. `serve_web` runs it, and `WebServer` authenticates and routes each request.
+
+It serves OrientDB's HTTP interface and the status page, which use separate session cookies and error formats.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ from quiesce_core.server.server import open_listening_socket, reserve_connection
 _log = logging.getLogger(__name__)
 _COOKIE = "OSESSIONID"
 _PAGE_COOKIE = "QUIESCE"
-# The value of the cookie after the end of a session.
+# The cookie value that marks a closed session.
 _NO_SESSION = "-"
 _HEADERS = {"Cache-Control": "no-cache, no-store, max-age=0, must-revalidate", "X-Content-Type-Options": "nosniff"}
 
@@ -81,22 +84,23 @@ async def _handle_connect(_: WebRequest) -> Response:
     return Response(None, HTTPStatus.NO_CONTENT)
 
 
-# The functions by method and path. These need no log-in if the cluster has no users, or if Studio is served: its form
-# for the log-in offers the databases. The path is exactly this.
+# The route tables map an HTTP method and the first path segment to a handler.
+# These routes take no arguments. They require no login if the cluster has no users, or if Studio is enabled, because
+# Studio's login form lists the databases.
 LOG_IN_FORM_ROUTES: dict[tuple[str, str], Handler] = {("GET", "listDatabases"): list_databases}
-# Answers that never change.
+# Constant responses, keyed by the full path.
 STATIC_RESPONSES: dict[str, Callable[[], Response]] = {
     "server/version": lambda: Response(ORIENTDB_VERSION, media_type=JSON),
     "isEE": lambda: build_json_response({"enterprise": False}),
     "sso": lambda: build_json_response({"enabled": False}),
     "ping": lambda: Response("pong", media_type=TEXT),
 }
-# These need a log-in to the server. The path continues with the name of a database, which need not exist.
+# These routes require a server-level login. The next path segment is a database name, which need not exist.
 SERVER_ROUTES: dict[tuple[str, str], Handler] = {
     ("POST", "database"): create_database,
     ("DELETE", "database"): drop_database,
 }
-# These need a log-in to the database whose name comes next in the path.
+# These routes require a login to the database in the next path segment.
 DATABASE_ROUTES: dict[tuple[str, str], Handler] = {
     ("GET", "connect"): _handle_connect,
     ("GET", "database"): read_database,
@@ -115,13 +119,13 @@ DATABASE_ROUTES: dict[tuple[str, str], Handler] = {
 
 
 class Studio:
-    """The files of OrientDB Studio, from its official archive."""
+    """Serves OrientDB Studio's static files from its official ZIP archive."""
 
     def __init__(self, archive: Path) -> None:
-        """Read the archive.
+        """Load the files into memory.
 
         Raises:
-            FileUnusable: it is not the archive of Studio.
+            FileUnusable: the file is unreadable, or is not a Studio archive.
         """
         try:
             with zipfile.ZipFile(archive) as files:
@@ -132,22 +136,22 @@ class Studio:
         except (OSError, zipfile.BadZipFile) as error:
             raise FileUnusable(file=archive, detail=error) from None
         if "index.html" not in self._files:
-            raise FileUnusable(file=archive, detail="it has no www/index.html, so it is not OrientDB Studio")
+            raise FileUnusable(file=archive, detail="it is not an OrientDB Studio archive (www/index.html is missing)")
 
     def serve_file(self, name: str) -> Response:
-        """Return a file."""
+        """Return a response with the named file. Raises HttpError if it does not exist."""
         content = self._files.get(name)
         if content is None:
-            raise HttpError(HTTPStatus.NOT_FOUND, f"Studio has no file {name[:200]}")
+            raise HttpError(HTTPStatus.NOT_FOUND, f"File not found in Studio: {name[:200]}")
         media_type = mimetypes.guess_type(name)[0] or "application/octet-stream"
-        # Another site could show Studio in a frame and guide the clicks of its user.
+        # Forbid framing to prevent clickjacking.
         return Response(content, HTTPStatus.OK, {"X-Frame-Options": "DENY"}, media_type=media_type)
 
 
 class WebServer:
-    """OrientDB's HTTP interface as an ASGI application.
+    """The ASGI application that serves OrientDB's HTTP interface and the status page for one cluster.
 
-    It is a client of one cluster. `names` are the host names, besides `localhost`, that browsers may use for it.
+    `names` lists the host names, besides `localhost`, that browsers may use to reach this server.
     """
 
     def __init__(
@@ -167,42 +171,48 @@ class WebServer:
         self._status = StatusPage(cluster, coordinator)
         self.sessions = WebSessions()
         self.capacity = WebCapacity(address)
-        # By the address and the port of the client.
+        # Keyed by client address and port.
         self.connections: dict[tuple[str, int], HttpConnection] = {}
         self._authenticator = Authenticator(client, cluster, self.sessions, self.capacity)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one request within its deadline. This is the ASGI entry point."""
         if scope["type"] != "http":
             return
-        started = False
+        response_started = False
 
         async def send_in_parts(message: Message) -> None:
-            nonlocal started
-            started, body = True, message.get("body", b"")
-            # uvicorn would copy a whole body into the buffer of the connection, which no pool and no deadline limits.
-            offsets = range(0, len(body), SMALL_BODY_BYTES)
-            for offset in offsets[:-1]:
+            # uvicorn would copy a large body into the connection's buffer, where no memory limit or deadline applies.
+            nonlocal response_started
+            response_started = True
+            body = message.get("body", b"")
+            if len(body) <= SMALL_BODY_BYTES:
+                await send(message)
+                return
+            *offsets, last_offset = range(0, len(body), SMALL_BODY_BYTES)
+            for offset in offsets:
                 await send({**message, "body": body[offset : offset + SMALL_BODY_BYTES], "more_body": True})
-            await send({**message, "body": body[offsets[-1] :]} if len(offsets) > 1 else message)
+            await send({**message, "body": body[last_offset:]})
 
-        exchange = Exchange(Request(scope, receive), self.connections.get(scope.get("client") or ("", 0)))
-        # The nodes record it, and count failed log-ins by it.
+        connection = self.connections.get(scope.get("client") or ("", 0))
+        exchange = Exchange(Request(scope, receive), connection)
+        # Pass the client's address to the nodes, which record it and use it to count failed logins.
         FORWARDED_HOST.set(exchange.host)
         with contextlib.suppress(ClientDisconnect):
             try:
                 async with exchange.deadline:
                     await self._serve_request(exchange, send_in_parts)
             except TimeoutError:
-                # Otherwise the client reads too slowly. The server closes the connection.
-                if not started:
+                # If the response has started, the client is reading too slowly, and uvicorn closes the connection.
+                if not response_started:
                     error = DeadlineExceeded(operation="The request", seconds=exchange.timeout_s)
                     await build_error_response(error)(scope, receive, send)
             except QuiesceError as error:
-                # An export has failed after its first bytes. The server closes the connection.
-                _log.warning("%r ended early: %s", scope["path"][:200], error)
+                # An export failed in mid-stream. It is too late to send an error, so uvicorn closes the connection.
+                _log.warning("The response to %r was aborted: %s", scope["path"][:200], error)
 
     async def _serve_request(self, exchange: Exchange, send: Send) -> None:
+        """Route a request, convert any error to a response, add the standard headers, and send the response."""
         request = exchange.request
         with exchange.cleanup:
             if exchange.connection is not None:
@@ -215,7 +225,8 @@ class WebServer:
                 raise
             except Exception:  # noqa: BLE001 - the client gets an error without details
                 _log.exception("%s %r failed", request.method, request.scope["path"][:200])
-                response = build_error_response(QuiesceError(detail="the log of `quiesce web` has the details"))
+                response = build_error_response(QuiesceError(detail="see the `quiesce web` log for details"))
+
             for name, value in _HEADERS.items():
                 response.headers.setdefault(name, value)
             if request.scope["scheme"] == "https" and (cookie := response.headers.get("Set-Cookie")):
@@ -223,16 +234,17 @@ class WebServer:
             await response(request.scope, request.receive, send)
 
     async def _route_request(self, exchange: Exchange) -> Response:
+        """Reject cross-site requests, then dispatch to static content, the status page's API, or OrientDB's API."""
         request = exchange.request
-        # Only the raw path shows which slashes belong to the text of a statement.
-        raw = request.scope["raw_path"].decode("ascii", "replace").strip("/")
-        path = unquote(raw)
+        raw_path = request.scope["raw_path"].decode("ascii", "replace").strip("/")
+        path = unquote(raw_path)
         in_studio = path.split("/")[0] == "studio"
         _check_origin(request.headers, self._host_names, allow_navigation=in_studio or path == "")
+
         is_read = request.method in ("GET", "HEAD")
         if is_read and (file := self._files.serve_file(path, request.headers)):
             return file
-        if in_studio and self._studio is not None and request.method in ("GET", "HEAD"):
+        if is_read and in_studio and self._studio is not None:
             name = path.removeprefix("studio").strip("/")
             if not name:
                 return Response(None, HTTPStatus.FOUND, {"Location": "/studio/index.html"})
@@ -242,24 +254,31 @@ class WebServer:
         if request.method == "GET" and path in STATIC_RESPONSES:
             return STATIC_RESPONSES[path]()
 
-        endpoint, *arguments = map(unquote, raw.split("/"))
+        # Split before decoding, because an SQL statement in the path may contain escaped slashes.
+        endpoint, *arguments = map(unquote, raw_path.split("/"))
         if endpoint == "status":
             return await self._serve_status_request(exchange, arguments)
         return await self._serve_orientdb_request(exchange, endpoint, arguments)
 
     async def _serve_orientdb_request(self, exchange: Exchange, endpoint: str, arguments: list[str]) -> Response:
+        """Authenticate a request to OrientDB's API as its route requires, and call the route's handler.
+
+        `endpoint` is the first path segment, and `arguments` are the rest. Only database routes set a session cookie.
+        """
         request = exchange.request
         cookie = ""
         route = request.method, endpoint
+        database = arguments[0] if arguments else ""
         if not arguments and (handler := LOG_IN_FORM_ROUTES.get(route)):
             session = await self._find_session_for_log_in_form(exchange)
-        elif arguments and arguments[0] and (handler := SERVER_ROUTES.get(route)):
-            session = await self._authenticate_basic(exchange, arguments[0])
-        elif arguments and arguments[0] and (handler := DATABASE_ROUTES.get(route)):
-            session, cookie = await self._find_or_start_session(exchange, arguments[0])
+        elif database and (handler := SERVER_ROUTES.get(route)):
+            session = await self._authenticate_basic(exchange, database)
+        elif database and (handler := DATABASE_ROUTES.get(route)):
+            session, cookie = await self._find_or_start_session(exchange, database)
         else:
             path = "/".join((endpoint, *arguments))
             raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"Command not found: {path[:200]}")
+
         web_request = WebRequest(request, arguments, session, self.capacity, exchange.cleanup)
         try:
             response = await _call_handler(web_request, handler)
@@ -290,7 +309,10 @@ class WebServer:
         return await self._authenticate_basic(exchange, "")
 
     async def _find_or_start_session(self, exchange: Exchange, database: str) -> tuple[WebSession, str]:
-        """Return the session of a request and its cookie. Without a cookie, the name and the password start one."""
+        """Return the request's session for `database`, and the session cookie.
+
+        Reuse the cookie's session if its database and user match. Otherwise, start one with HTTP Basic authentication.
+        """
         request = exchange.request
         cookie = request.cookies.get(_COOKIE, "")
         session = self.sessions.find(cookie)
@@ -299,11 +321,12 @@ class WebServer:
             if credentials is None or credentials[0] == session.user:
                 self._authenticator.admit(exchange, session)
                 return session, cookie
+
         session = await self._authenticate_basic(exchange, database)
         try:
             await session.client.raw.get_definition(database)
         except UnknownDatabase:
-            # As in OrientDB, the answer does not tell which databases exist.
+            # As in OrientDB, do not reveal which databases exist.
             raise _build_unauthorized_error(request.headers, database) from None
         except NotAuthenticated:
             self.sessions.drop_login(session.client)
@@ -311,12 +334,23 @@ class WebServer:
         return session, self.sessions.add(session)
 
     async def _serve_status_request(self, exchange: Exchange, arguments: list[str]) -> Response:
-        """Answer the status page. Its session belongs to no database, and has a cookie of its own."""
+        """Handle a request under /status/. If the cluster has users, every path except `session` requires a login.
+
+        The status page has its own cookie, and does not accept a session that belongs to a database.
+        """
         cookie = exchange.request.cookies.get(_PAGE_COOKIE, "")
         session = self.sessions.find(cookie)
         if session is not None and session.database:
             session = None
-        user = None if session is None and self._has_users else "" if session is None else session.user
+
+        user: str | None
+        if session is not None:
+            user = session.user
+        elif self._has_users:
+            user = None  # A login is required.
+        else:
+            user = ""
+
         try:
             if session is None:
                 session = self._authenticator.admit_without_log_in(exchange)
@@ -325,10 +359,11 @@ class WebServer:
             request = WebRequest(exchange.request, arguments, session, self.capacity, exchange.cleanup)
             if arguments == ["session"]:
                 return await self._handle_page_session(exchange, request, cookie, user)
-            return (
-                build_login_required_response() if user is None else await _call_handler(request, self._status.respond)
-            )
+            if user is None:
+                return build_login_required_response()
+            return await _call_handler(request, self._status.respond)
         except NotAuthenticated:
+            # The cluster no longer accepts the session's token.
             if session is not None:
                 self.sessions.drop_login(session.client)
             return build_login_required_response()
@@ -338,7 +373,7 @@ class WebServer:
     async def _handle_page_session(
         self, exchange: Exchange, request: WebRequest, cookie: str, user: str | None
     ) -> Response:
-        """Show, begin or end the session of the status page."""
+        """Handle /status/session: GET returns the current user, POST logs in, and any other method logs out."""
         if request.method == "GET":
             return build_json_response({"user": user, "studio": self._studio is not None})
         self.sessions.end_session(cookie)
@@ -346,24 +381,25 @@ class WebServer:
         if request.method == "POST":
             session = await self._authenticator.log_in(exchange, *parse_login_body(await request.read_body()))
             if session is None:
-                return build_login_required_response("The name or the password is wrong.")
+                return build_login_required_response("Incorrect user name or password.")
             cookie = self.sessions.add(session)
         headers = {"Set-Cookie": f"{_PAGE_COOKIE}={cookie}; Path=/status/; HttpOnly; SameSite=Strict"}
         return Response(None, HTTPStatus.NO_CONTENT, headers)
 
     def _disconnect(self, request: Request) -> Response:
-        """End the session. As in OrientDB, the status is 401, so that a browser forgets the password."""
+        """Log out. As in OrientDB, respond with 401 so that the browser discards its cached password."""
         self.sessions.end_session(request.cookies.get(_COOKIE, ""))
         headers = {"Set-Cookie": _format_session_cookie(_NO_SESSION), "Connection": "close"}
         return build_error_response(HttpError(HTTPStatus.UNAUTHORIZED, "Logged out", headers))
 
 
 async def _call_handler(request: WebRequest, handler: Handler) -> Response:
-    """Return the answer of a handler, and count its memory until it is sent."""
+    """Call a handler, and charge the memory of a large response to the caller until it is sent."""
     try:
         response = await handler(request)
-        # A stream has no body.
-        if len(body := getattr(response, "body", b"")) > SMALL_BODY_BYTES:
+        # A streaming response has no `body` attribute.
+        body = getattr(response, "body", b"")
+        if len(body) > SMALL_BODY_BYTES:
             request.reserve_memory(len(body))
     except (QuiesceError, RecursionError) as error:
         with wrap_errors_after_change("The database was changed", has_changed=request.changed):
@@ -372,37 +408,39 @@ async def _call_handler(request: WebRequest, handler: Handler) -> Response:
 
 
 def _check_origin(headers: Headers, host_names: set[str], *, allow_navigation: bool) -> None:
-    """Refuse requests of foreign pages.
+    """Reject cross-site request forgery (CSRF) and DNS rebinding attacks.
 
-    A page of any site can send requests to this server through the browser of a user who can reach it. Such a request
-    has a foreign `Origin` or `Sec-Fetch-Site`; or, if the site's own name leads to this address, a foreign `Host`.
+    Any website can make a visitor's browser send requests to this server. The `Origin` or `Sec-Fetch-Site` header
+    reveals such a request. If the site points its own DNS name at our address, the `Host` header reveals it instead.
 
     Args:
-        headers: the headers of the request.
-        host_names: the host names of this server. A site cannot pretend to be an IP address.
-        allow_navigation: the path has no data. So a link of another site may lead to it.
+        headers: the request headers.
+        host_names: the allowed host names. IP addresses are always allowed, because a site cannot impersonate one.
+        allow_navigation: whether other sites may link to this path, which is safe if the path returns no data.
 
     Raises:
-        HttpError: the request is refused.
+        HttpError: the request is rejected.
     """
     host = headers.get("host", "")
     try:
         name = urlsplit(f"//{host}").hostname or ""
-        is_allowed = name in host_names or bool(ip_address(name))
+        is_allowed_host = name in host_names or bool(ip_address(name))
     except ValueError:
-        is_allowed = False
-    if not is_allowed:
-        detail = f"`{host[:200]}` is not a name of this server. Start it with `--name` to allow it."
+        is_allowed_host = False
+    if not is_allowed_host:
+        detail = f"Host `{host[:200]}` is not allowed. To allow it, pass the host name to `quiesce web` with `--name`."
         raise HttpError(HTTPStatus.FORBIDDEN, detail)
+
     origin = headers.get("origin")
-    is_allowed = origin is None or origin.partition("://")[2] == host
-    follows_link = allow_navigation and headers.get("sec-fetch-mode") == "navigate"
-    if not is_allowed or (headers.get("sec-fetch-site", "none") not in ("none", "same-origin") and not follows_link):
-        raise HttpError(HTTPStatus.FORBIDDEN, "Requests of pages from other sites are refused.")
+    has_other_origin = origin is not None and origin.partition("://")[2] != host
+    is_cross_site = headers.get("sec-fetch-site", "none") not in ("none", "same-origin")
+    is_allowed_link = allow_navigation and headers.get("sec-fetch-mode") == "navigate"
+    if has_other_origin or (is_cross_site and not is_allowed_link):
+        raise HttpError(HTTPStatus.FORBIDDEN, "Cross-site requests are not allowed.")
 
 
 def _parse_basic_auth(headers: Headers) -> tuple[str, str] | None:
-    """Return the name and the password of HTTP Basic, or None."""
+    """Return the user name and password from an HTTP Basic header, or None if it is missing or malformed."""
     scheme, _, encoded = headers.get("authorization", "").partition(" ")
     if scheme.lower() != "basic":
         return None
@@ -416,7 +454,7 @@ def _parse_basic_auth(headers: Headers) -> tuple[str, str] | None:
 def _build_unauthorized_error(headers: Headers, database: str) -> HttpError:
     response_headers = {"Set-Cookie": _format_session_cookie(_NO_SESSION)}
     if headers.get("x-requested-with") != "XMLHttpRequest":
-        # With this header, a browser asks for the password itself. Scripts in a page have their own form.
+        # This header makes the browser prompt for a password. Scripts do not need it, as they show their own form.
         realm = "".join(
             character for character in database if character.isascii() and (character.isalnum() or character in "_-$")
         )
@@ -429,16 +467,16 @@ def _format_session_cookie(value: str) -> str:
 
 
 def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
-    """Return the settings of a server with a certificate.
+    """Return a server-side TLS context.
 
     Raises:
-        FileUnusable: a file cannot be read, or they do not belong together.
+        FileUnusable: a file cannot be read, or the certificate does not match the key.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(certificate, key)
     except (OSError, ssl.SSLError) as error:
-        raise FileUnusable(file=certificate, detail=f"it does not work with the key {key}: {error}") from None
+        raise FileUnusable(file=certificate, detail=f"loading it with the key {key} failed: {error}") from None
     return context
 
 
@@ -455,19 +493,19 @@ async def serve_web(
     certificate: tuple[bytes, bytes] | None = None,
     ready: Callable[[], None],
 ) -> None:
-    """Serve until SIGINT or SIGTERM. Requests that are open then have SHUTDOWN_GRACE_S seconds to end.
+    """Run the web server until SIGINT or SIGTERM, then give open requests SHUTDOWN_GRACE_S seconds to finish.
 
     Args:
-        cluster: addresses of the cluster's nodes.
+        cluster: the node addresses.
         address: `host:port` to listen on.
-        credentials: those of this process. The clients of users differ only in their tokens.
-        coordinator: addresses of the coordinators, for the status page. Empty: it shows no backups.
+        credentials: this process's credentials. Each user's client uses them with the user's own token.
+        coordinator: the coordinator addresses. If empty, the status page shows no backups.
         names: host names that browsers may use.
-        studio: the archive of OrientDB Studio.
-        https: the settings of `create_https_context`. None: connections are plain text.
-        grpc: `host:port` for gRPC clients. Empty: none.
-        certificate: the key and the certificate for gRPC clients. None: their connections are plain text.
-        ready: called when the server listens.
+        studio: the ZIP archive of OrientDB Studio, or None to disable Studio.
+        https: a context from `create_https_context`, or None for plain HTTP.
+        grpc: `host:port` for gRPC clients. If empty, gRPC is disabled.
+        certificate: the private key and certificate for the gRPC port, or None to disable TLS on it.
+        ready: called once the server is listening.
 
     Raises:
         AddressInUse, FileUnusable: the server cannot start.
@@ -476,24 +514,26 @@ async def serve_web(
     stop = asyncio.Event()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
+
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
         reserve_connection_limit()
         listener = open_listening_socket(address)
         web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator)
         grpc_server = None
         if grpc:
-            grpc_server = create_query_server(
-                grpc, certificate, QueryService(web.sessions, web.capacity, cluster, client)
-            )
+            query_service = QueryService(web.sessions, web.capacity, cluster, client)
+            grpc_server = create_query_server(grpc, certificate, query_service)
             await grpc_server.start([QUERY_SERVICE])
+
         server = HttpServer(web, https)
-        serving = asyncio.create_task(
-            server.serve([CountingListener(listener, web.capacity.connections, web.connections)])
-        )
+        counting_listener = CountingListener(listener, web.capacity.connections, web.connections)
+        serving = asyncio.create_task(server.serve([counting_listener]))
         upkeep = asyncio.gather(web.sessions.run(), web.capacity.log_refusals())
         ready()
+
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait({serving, stopping}, return_when=asyncio.FIRST_COMPLETED)
+
         server.should_exit = True
         if grpc_server is not None:
             await grpc_server.stop(SHUTDOWN_GRACE_S)

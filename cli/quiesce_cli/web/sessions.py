@@ -1,4 +1,8 @@
-"""The sessions of `quiesce web`, and the log-ins behind them."""
+"""Tracks the sessions and logins of `quiesce web`.
+
+A session is identified by a cookie. A login is a cluster client that holds a user's token, and is shared by all
+sessions with the same user name and password.
+"""
 
 from __future__ import annotations
 
@@ -21,28 +25,28 @@ _log = logging.getLogger(__name__)
 
 
 class WebSessions:
-    """The sessions by the value of their cookie. If there are too many, the user with the most loses the oldest.
+    """The open sessions, keyed by cookie. On overflow, the user with the most sessions loses the least recently used.
 
-    A log-in has a token, and serves all sessions with the same name and password. After the last session and the last
-    open request the token is revoked, because otherwise it would be valid for a week.
+    Logins are reference-counted. When no session or open request uses a login any more, its token is revoked, because
+    it would otherwise stay valid for a week.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._secret = secrets.token_bytes(32)
         self._sessions: OrderedDict[str, WebSession] = OrderedDict()
-        # The cookies of each user, in the same order.
+        # Each user's cookies, as an ordered set. As in `_sessions`, the least recently used comes first.
         self._cookies_by_user: dict[str, dict[str, None]] = {}
-        # The log-ins by the name of the user, and then by a secret value that stands for the password.
+        # Keyed by user name, then by an HMAC of the password.
         self._logins: dict[str, dict[str, WebSession]] = {}
-        # The clients to close at the end, and whether to revoke their tokens.
+        # The clients to close once they are unused, and whether to revoke their tokens too.
         self._revoke_on_close: dict[AsyncClient, bool] = {}
-        # The number of sessions and open requests of each log-in.
+        # How many sessions and open requests use each client.
         self._reference_counts: Counter[AsyncClient] = Counter()
         self._closing_tasks: set[asyncio.Task[None]] = set()
 
     def find(self, cookie: str) -> WebSession | None:
-        """Return a session and extend it, or None if it has ended."""
+        """Return a cookie's session and extend its lifetime, or return None if it is unknown or expired."""
         self.expire_sessions()
         if session := self._sessions.get(cookie):
             session.expires_s = self._clock() + HTTP_SESSION_S
@@ -52,7 +56,7 @@ class WebSessions:
         return session
 
     def add(self, session: WebSession, cookie: str = "") -> str:
-        """Keep a session, and return the value of its cookie."""
+        """Register a session and return its cookie, which is generated if not given."""
         cookie = cookie or f"OS{secrets.token_hex(16)}"
         session.expires_s = self._clock() + HTTP_SESSION_S
         self._sessions[cookie] = session
@@ -64,7 +68,7 @@ class WebSessions:
         return cookie
 
     def end_session(self, cookie: str) -> None:
-        """Drop a session."""
+        """Remove a session if it exists, and release its login."""
         if session := self._sessions.pop(cookie, None):
             del self._cookies_by_user[session.user][cookie]
             if not self._cookies_by_user[session.user]:
@@ -72,52 +76,53 @@ class WebSessions:
             self._release_client(session.client)
 
     def expire_sessions(self) -> None:
-        """Drop all sessions that were unused for HTTP_SESSION_S seconds."""
+        """Remove all sessions that have been idle for HTTP_SESSION_S seconds."""
         while self._sessions and next(iter(self._sessions.values())).expires_s < self._clock():
             self.end_session(next(iter(self._sessions)))
 
     def has_login(self, user: str) -> bool:
-        """Return whether `find_login` would accept any password for a user."""
+        """Return whether a login is cached for this user, regardless of the password."""
         return user in self._logins
 
     def find_login(self, user: str, password: str) -> WebSession | None:
-        """Return a log-in that has a session or an open request. It has no database."""
+        """Return the cached login for these credentials, or None. Its `database` is empty."""
         return self._logins.get(user, {}).get(self._hash_secret(password))
 
     def add_login(self, login: WebSession, password: str) -> None:
-        """Keep a log-in until it is unused, and then revoke its token. The caller must use it next."""
+        """Cache a login until its last reference is released. The caller must take a reference immediately."""
         self._logins.setdefault(login.user, {})[self._hash_secret(password)] = login
         self._revoke_on_close[login.client] = True
 
     def _hash_secret(self, secret: str) -> str:
-        # Not a plain hash, because the hash of a token is no secret, and the result would also work as a cookie.
+        # Use a keyed hash, because the result also works as a cookie, and a token's plain hash is not secret.
         return hmac.digest(self._secret, secret.encode(), "sha256").hex()
 
     def drop_login(self, client: AsyncClient) -> None:
-        """Drop a log-in whose token is refused, with all its sessions. The next request has to log in again."""
-        self._logins = {
-            user: remaining_logins
-            for user, logins in self._logins.items()
-            if (remaining_logins := {secret: login for secret, login in logins.items() if login.client is not client})
-        }
+        """Remove a login whose token was rejected, and all its sessions. The next request has to log in again."""
+        for user, logins in list(self._logins.items()):
+            remaining_logins = {secret: login for secret, login in logins.items() if login.client is not client}
+            if remaining_logins:
+                self._logins[user] = remaining_logins
+            else:
+                del self._logins[user]
         for cookie in [cookie for cookie, session in self._sessions.items() if session.client is client]:
             self.end_session(cookie)
 
     def get_client_for_token(
         self, token: str, connect: Callable[[str], AsyncClient], cleanup: contextlib.ExitStack
     ) -> AsyncClient:
-        """Return the client for a request with a token, which stays valid after its session."""
+        """Return the cached client for a caller's own token, or create one. Such a token is never revoked here."""
         session_key = self._hash_secret(token)
         session = self.find(session_key)
         if session is None:
-            session = WebSession("", "", connect(token))
+            session = WebSession(user="", database="", client=connect(token))
             self._revoke_on_close[session.client] = False
             self.add(session, session_key)
         self.retain_client(session.client, cleanup)
         return session.client
 
     def retain_client(self, client: AsyncClient, cleanup: contextlib.ExitStack) -> None:
-        """Keep a log-in at least until the end of a request."""
+        """Hold a reference to a login's client until the request's `cleanup` stack closes."""
         self._reference_counts[client] += 1
         cleanup.callback(self._release_client, client)
 
@@ -133,13 +138,13 @@ class WebSessions:
             task.add_done_callback(self._closing_tasks.discard)
 
     async def run(self) -> None:
-        """Drop sessions when their time is over, until this is cancelled."""
+        """Remove expired sessions periodically, until cancelled."""
         while True:
             await asyncio.sleep(_EXPIRY_INTERVAL_S)
             self.expire_sessions()
 
     async def close(self, timeout_s: float) -> None:
-        """End all sessions, and wait until their tokens are revoked."""
+        """Close all sessions, and wait up to `timeout_s` for their tokens to be revoked."""
         while self._sessions:
             self.end_session(next(iter(self._sessions)))
         if self._closing_tasks:
@@ -150,9 +155,9 @@ async def _log_out(client: AsyncClient) -> None:
     try:
         await client.users.revoke_tokens()
     except NotAuthenticated:
-        # The user has revoked it, or it has expired.
+        # The token has already expired or been revoked.
         pass
     except QuiesceError as error:
-        _log.warning("a token was not revoked, and stays valid for up to a week: %s", error)
+        _log.warning("Could not revoke a session's token, so it stays valid for up to a week: %s", error)
     finally:
         await client.close()

@@ -1,7 +1,7 @@
-"""Snapshots in the views Data and Query: which ones a user may read, queries on them, and what differs from now.
+"""Lets the status page's Data and Query views list snapshots, query them, and compare them with the live data.
 
-In a path, `shop@ID@REPOSITORY` stands for database `shop` in a snapshot, and `shop@at:TIME@REPOSITORY` for the same
-database at a value of `--at`. The coordinator checks the rights of the user.
+In a URL path, `shop@ID@REPOSITORY` refers to database `shop` in a snapshot. `shop@at:TIME@REPOSITORY` refers to it at a
+point in time, where TIME is any value that `--at` accepts. The coordinator checks the user's rights.
 """
 
 from __future__ import annotations
@@ -39,27 +39,27 @@ from quiesce_core.snapshot.manifest import LATEST
 
 _SEPARATOR = "@"
 _TARGET_PREFIX = "at:"
-# For each record that differs.
+# Limits on how much of each differing record is shown.
 _MAX_FIELDS = 20
 _MAX_VALUE_CHARACTERS = 200
 _OVERWRITE = ("--on-conflict", "overwrite")
 
 
 class SnapshotPath(NamedTuple):
-    """A database in a snapshot or at a target, and the name of the repository."""
+    """Identifies a database in a repository, either in a snapshot or at a point in time."""
 
     database: str
     snapshot_id: str
     repository: str
-    # A value of `--at`. Empty: there is none.
+    # A recovery target in the syntax of `--at`, or empty for the snapshot itself.
     at: str = ""
 
     @classmethod
     def parse(cls, text: str) -> SnapshotPath | None:
-        """Return what a part of a path names; None if it is a live database. Raises InvalidRequest."""
+        """Parse a path segment, or return None if it refers to a live database. Raises InvalidRequest."""
         parts = text.split(_SEPARATOR)
         if len(parts) not in (1, 3):
-            raise InvalidRequest(detail=f"`{text[:200]}` is neither a database nor DATABASE@SNAPSHOT@REPOSITORY")
+            raise InvalidRequest(detail=f"expected a database name or DATABASE@SNAPSHOT@REPOSITORY, got `{text[:200]}`")
         if len(parts) == 1:
             return None
         database, state, repository = parts
@@ -68,54 +68,57 @@ class SnapshotPath(NamedTuple):
         return cls(database, state, repository)
 
     def resolve(self, point: ResolvedTarget | None) -> SnapshotPath:
-        """Return the path that has the position in place of the target."""
+        """Return this path with its target replaced by the exact log position that it resolved to."""
         if point is None:
             return self
         return self._replace(snapshot_id=point.snapshot_id, at=str(ChangePosition.from_message(point.position)))
 
     def format_command(self, command: str, *options: str) -> str:
-        """Return `quiesce snapshots diff` or `quiesce recover` for this database, as a shell takes it."""
+        """Return a shell-quoted `quiesce snapshots diff` or `quiesce recover` command for this database."""
         repository = () if self.repository == DEFAULT_REPOSITORY else ("--repository", self.repository)
         state = ("--at", self.at) if self.at else (self.snapshot_id,)
         return shlex.join(("quiesce", *command.split(), *state, *repository, "--database", self.database, *options))
 
 
 async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, Any]:
-    """Return the snapshots of all repositories, newest first, and the repositories that cannot be read.
+    """Return the latest snapshots across all repositories, newest first, and the names of unreadable repositories.
 
-    A snapshot with copies is read from the default repository, if that has it.
+    A snapshot with several copies is listed once, preferably under the default repository.
     """
 
     async def list_repository(name: str) -> list[ReadableSnapshot] | None:
-        with contextlib.suppress(TimeoutError, QuiesceError):
-            try:
-                async with asyncio.timeout(STATUS_REQUEST_S / 2):
-                    return to_protos(await records.list(name))
-            except RepositoryMissing:
-                # No backup has created it yet.
-                return []
-        return None
+        """Return a repository's snapshots, or None if it is unreadable."""
+        try:
+            async with asyncio.timeout(STATUS_REQUEST_S / 2):
+                return to_protos(await records.list(name))
+        except RepositoryMissing:
+            # No backup has created it yet.
+            return []
+        except (TimeoutError, QuiesceError):
+            return None
 
     names = sorted(await records.list_repositories(), key=lambda name: name != DEFAULT_REPOSITORY)
     listings = dict(zip(names, await asyncio.gather(*map(list_repository, names)), strict=True))
-    by_id = {snapshot.id: (name, snapshot) for name in reversed(names) for snapshot in listings[name] or ()}
-    newest = sorted(by_id.values(), key=lambda entry: (entry[1].log_position.time_ms, entry[1].id), reverse=True)
-    return {
-        "snapshots": [
-            {
+
+    by_id: dict[str, dict[str, Any]] = {}
+    # The default repository is visited last, so its entries overwrite the other copies.
+    for name in reversed(names):
+        for snapshot in listings[name] or ():
+            by_id[snapshot.id] = {
                 "id": snapshot.id,
                 "repository": name,
                 "time_ms": snapshot.log_position.time_ms,
                 "databases": list(snapshot.databases),
             }
-            for name, snapshot in newest[:STATUS_SNAPSHOTS]
-        ],
+    newest_first = sorted(by_id.values(), key=lambda entry: (entry["time_ms"], entry["id"]), reverse=True)
+    return {
+        "snapshots": newest_first[:STATUS_SNAPSHOTS],
         "unreadable": [name for name, snapshots in listings.items() if snapshots is None],
     }
 
 
 class SnapshotExecution(StatementExecution):
-    """One run of a query on a snapshot, in its thread."""
+    """Executes one query against a snapshot instead of the live database. Runs in a worker thread."""
 
     def __init__(
         self, request: WebRequest, thread: StatementThread, submitted: SubmittedStatement, database: AsyncServedDatabase
@@ -137,64 +140,74 @@ class SnapshotExecution(StatementExecution):
 async def compare_with_now(
     request: WebRequest, path: SnapshotPath, database: AsyncServedDatabase, lineage: Lineage | None, class_name: str
 ) -> dict[str, Any]:
-    """Return what differs between a snapshot and the live database, with the commands that recover it.
+    """Compare a `database` from a snapshot with the live one, and return the differences with recovery commands.
 
-    With `class_name`, return the first records of that class that differ. Otherwise return the counts of all classes.
+    With `class_name`, list the first differing records in that class. Otherwise, return counts for every class. If the
+    comparison times out, return a command to run it in a shell instead. `lineage` is the live cluster's ancestry.
     """
     request.read_only = True
     path = path.resolve(database.point.proto if database.point else None)
 
     def compare(thread: StatementThread) -> dict[str, Any]:
+        """Diff the snapshot against the live database, if it still exists, and return JSON for the status page."""
         with contextlib.ExitStack() as stack:
-            view = None
+            live_view = None
             with contextlib.suppress(UnknownDatabase):
-                view = stack.enter_context(
-                    ClientDatabase(request.session.client.raw, thread, path.database).open_view()
-                )
-            served = ServedDatabase(database, thread)
-            diff = DatabaseDiff(PointView(served), view, [class_name] if class_name else [])
-            # Otherwise old ids may name other records, and `quiesce recover` refuses a part.
+                live_database = ClientDatabase(request.session.client.raw, thread, path.database)
+                live_view = stack.enter_context(live_database.open_view())
+            snapshot_view = PointView(ServedDatabase(database, thread))
+            diff = DatabaseDiff(snapshot_view, live_view, [class_name] if class_name else [])
+
+            # `quiesce recover` only recovers single classes or records if both databases share a history. Otherwise,
+            # the snapshot's record ids may now refer to unrelated records.
             can_recover_part = (
                 diff.is_same_database and lineage is not None and lineage.includes(database.snapshot.proto)
             )
             if class_name:
                 records = (record for record in diff.iter_records() if record.class_name == class_name)
                 return _describe_records(path, records, can_recover_part=can_recover_part)
-            # Without a live database, the definition has all counts.
-            for _ in () if view is None else diff.iter_records():
-                pass
-        if view is None:
-            answer = Headline(Urgency.WARN, (f"The cluster has no database `{path.database}` now.",))
+            if live_view is not None:
+                # The diff counts the differences as they are iterated.
+                for _ in diff.iter_records():
+                    pass
+
+        if live_view is None:
+            answer = Headline(Urgency.WARN, (f"Database `{path.database}` does not currently exist in the cluster.",))
             return {"answer": answer, "classes": [], "schema": [], "commands": _build_commands(path, exists=False)}
         return _describe_diff(path, Schema(database.definition), diff, can_recover_part=can_recover_part)
 
     try:
         return await request.run_in_thread(compare)
     except DeadlineExceeded:
-        text = f"The comparison takes more than {HTTP_STATEMENT_S} s. Run it in a shell."
+        text = f"The comparison timed out after {HTTP_STATEMENT_S} s. Run it in a shell instead."
         command = {"title": "Compare it", "text": path.format_command("snapshots diff")}
         return {"answer": Headline(Urgency.NOTE, (text,)), "classes": [], "schema": [], "commands": [command]}
 
 
 def _describe_diff(path: SnapshotPath, schema: Schema, diff: DatabaseDiff, *, can_recover_part: bool) -> dict[str, Any]:
+    """Return a completed diff as JSON: a headline, counts per class, schema changes, and recovery commands.
+
+    `schema` is the snapshot's schema. Commands to recover a single class are offered only if `can_recover_part` is set.
+    """
     summary = diff.summarize()
 
     def describe_class(counts: ClassCounts) -> dict[str, Any]:
-        # A recovery of a class includes its sub-classes, and never deletes the records that were added.
+        # Recovering a class includes its subclasses, and never deletes records that were added later.
         family = schema.get_subclass_names(counts.name)
         has_conflicts = any(other.changed for other in diff.counts.values() if to_lower_case(other.name) in family)
-        command = path.format_command("recover", "--class", counts.name, *(_OVERWRITE if has_conflicts else ()))
+        conflict_options = _OVERWRITE if has_conflicts else ()
+        command = path.format_command("recover", "--class", counts.name, *conflict_options)
         is_recoverable = can_recover_part and family and (counts.removed or counts.changed)
         is_class = not counts.name.startswith("cluster:")
         return {**asdict(counts), "is_class": is_class, "command": command if is_recoverable else ""}
 
     if not diff.total:
-        return {"answer": Headline(Urgency.GOOD, ("Nothing differs.",)), "classes": [], "schema": [], "commands": []}
+        return {"answer": Headline(Urgency.GOOD, ("No differences.",)), "classes": [], "schema": [], "commands": []}
     text = (
         f"{format_amount(summary['removed'], 'records')} removed, {summary['changed']:,} changed, "
-        f"{summary['added']:,} added. {format_amount(len(diff.schema), 'changes')} of the schema."
+        f"{summary['added']:,} added. {format_amount(len(diff.schema), 'changes')} to the schema."
     )
-    note = "The database was replaced since, or belongs to another cluster. It can only be recovered as a whole."
+    note = "The database has since been replaced or belongs to another cluster, so it can only be recovered as a whole."
     return {
         "answer": Headline(Urgency.NOTE, (text,), () if can_recover_part else ((note,),)),
         "classes": [describe_class(counts) for counts in diff.counts.values() if counts.differences],
@@ -209,7 +222,7 @@ def _build_commands(path: SnapshotPath, *, exists: bool) -> list[dict[str, str]]
     return [
         {"title": "List all differences", "text": path.format_command("snapshots diff", "--fields")},
         {
-            "title": "Recover the whole database. The present one stays under another name",
+            "title": "Recover the whole database. The existing database is renamed, not deleted",
             "text": path.format_command("recover", "--replace"),
         },
     ]
@@ -218,6 +231,7 @@ def _build_commands(path: SnapshotPath, *, exists: bool) -> list[dict[str, str]]
 def _describe_records(
     path: SnapshotPath, differences: Iterator[RecordDifference], *, can_recover_part: bool
 ) -> dict[str, Any]:
+    """Return the first differing records as JSON, each with a command to recover it where that is possible."""
     records = []
     for difference in islice(differences, STATUS_DIFFERENCES):
         options = ("--record", str(difference.rid), *(_OVERWRITE if difference.after else ()))

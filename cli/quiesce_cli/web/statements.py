@@ -1,6 +1,6 @@
-"""The paths /command and /query: run SQL, and return the rows as JSON, as a graph, or as CSV.
+"""OrientDB's /command and /query endpoints, which run SQL and return the rows as JSON, a graph, or CSV.
 
-Everything here except for the two path functions runs in a worker thread, from the parser to the text of the answer.
+Parsing the SQL, executing it and rendering the response all happen in a worker thread, off the event loop.
 """
 
 from __future__ import annotations
@@ -36,35 +36,30 @@ DEFAULT_QUERY_LIMIT = 20
 
 @dataclass(frozen=True, slots=True)
 class SubmittedStatement:
-    """A statement with its parameters, as a request contains them."""
+    """An SQL statement from a request, with its parameters and options."""
 
     text: str
     values: tuple[Any, ...] = ()
     named: dict[str, Any] = field(default_factory=dict)
     graph: bool = False
-    # The maximum number of rows, unless the statement has a LIMIT; None: no limit.
+    # The row limit for a query without its own LIMIT clause. None means unlimited.
     limit: int | None = None
 
 
 async def run_query(request: WebRequest) -> Response:
-    """GET /query/DATABASE/sql/TEXT/LIMIT: run a statement that only reads."""
-    return await _respond_to_statement(
-        request, _parse_statement_request(request, b"", DEFAULT_QUERY_LIMIT), read_only=True
-    )
+    """GET /query/DATABASE/sql/TEXT/LIMIT: run a read-only statement."""
+    statement = _parse_statement_request(request, b"", DEFAULT_QUERY_LIMIT)
+    return await _respond_to_statement(request, statement, read_only=True)
 
 
 async def run_command(request: WebRequest) -> Response:
-    """POST /command/DATABASE/sql/TEXT/LIMIT: run any statement. A body replaces the text in the path."""
+    """POST /command/DATABASE/sql/TEXT/LIMIT: run any statement. A request body takes precedence over TEXT."""
     statement = await request.parse_body(lambda body: _parse_statement_request(request, body, None))
     return await _respond_to_statement(request, statement, read_only=False)
 
 
 def refuse_fetch_plan(fetch_plan: str) -> None:
-    """Check that a fetch plan asks for no linked records. `*:0` is OrientDB's default.
-
-    Raises:
-        StatementNotSupported: it asks for some.
-    """
+    """Raise StatementNotSupported if a fetch plan requests linked records. OrientDB's default, `*:0`, does not."""
     if fetch_plan.strip() not in ("", "*:0"):
         raise StatementNotSupported(
             what=f"The fetch plan {fetch_plan[:50]}", instead=": select the linked fields, as in SELECT country.name"
@@ -72,10 +67,16 @@ def refuse_fetch_plan(fetch_plan: str) -> None:
 
 
 def _parse_statement_request(request: WebRequest, body: bytes, default_limit: int | None) -> SubmittedStatement:
+    """Extract the statement from a request whose path arguments are DATABASE/LANGUAGE/TEXT/LIMIT/FETCH_PLAN.
+
+    A non-empty body overrides TEXT. It is either plain SQL, or a JSON object with the SQL in `command`.
+    `default_limit` applies if the path omits LIMIT, and a negative LIMIT means unlimited.
+    """
     language = request.get_path_argument(1, "sql")
     if to_lower_case(language) != "sql":
-        raise StatementNotSupported(what=f"the language {language[:50]}", instead=": use sql")
+        raise StatementNotSupported(what=f"The language {language[:50]}", instead=": use sql")
     refuse_fetch_plan(request.get_path_argument(4))
+
     text: Any = request.get_path_argument(2)
     parameters = mode = None
     if body.lstrip()[:1] == b"{":
@@ -88,20 +89,22 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
         try:
             text = body.decode()
         except UnicodeDecodeError as error:
-            raise InvalidRequest(detail=f"the statement is not UTF-8: {error}") from None
+            raise InvalidRequest(detail=f"the statement is not valid UTF-8: {error}") from None
     if not isinstance(text, str) or not text.strip():
         raise InvalidRequest(detail="it contains no statement")
+
     limit = request.get_path_argument(3)
     if not re.fullmatch(r"(-?\d{1,9})?", limit):
         raise InvalidRequest(detail=f"the limit `{limit[:50]}` is not a number")
     max_rows = int(limit) if limit else default_limit
+
     values = convert_rid_strings(parameters)
     return SubmittedStatement(
-        text.strip().rstrip("; \r\n\t"),
-        tuple(values) if isinstance(values, list) else (),
-        values if isinstance(values, dict) else {},
-        mode == "graph",
-        None if max_rows is None or max_rows < 0 else max_rows,
+        text=text.strip().rstrip("; \r\n\t"),
+        values=tuple(values) if isinstance(values, list) else (),
+        named=values if isinstance(values, dict) else {},
+        graph=mode == "graph",
+        limit=None if max_rows is None or max_rows < 0 else max_rows,
     )
 
 
@@ -109,8 +112,10 @@ async def _respond_to_statement(request: WebRequest, statement: SubmittedStateme
     as_csv = "text/csv" in request.headers.get("accept", "") and not statement.graph
 
     def render_body(thread: StatementThread) -> bytes:
-        run = StatementExecution(request, thread, statement, read_only=read_only)
-        return run.render_graph() if statement.graph else run.render_csv() if as_csv else run.render_json()
+        execution = StatementExecution(request, thread, statement, read_only=read_only)
+        if statement.graph:
+            return execution.render_graph()
+        return execution.render_csv() if as_csv else execution.render_json()
 
     body = await request.run_in_thread(render_body)
     if as_csv:
@@ -120,7 +125,7 @@ async def _respond_to_statement(request: WebRequest, statement: SubmittedStateme
 
 
 class StatementExecution:
-    """One run of a statement in its thread."""
+    """Executes one statement and renders its result. All methods run in the statement's worker thread."""
 
     def __init__(
         self, request: WebRequest, thread: StatementThread, submitted: SubmittedStatement, *, read_only: bool = False
@@ -133,10 +138,10 @@ class StatementExecution:
         self._started_s = time.monotonic()
         self._batches = 0
 
-    # --- the forms of the answer
+    # --- response formats
 
     def render_json(self) -> bytes:
-        """Return the rows as a list."""
+        """Run the statement, and return a JSON body with the rows in `result`."""
         body = ResponseBuffer()
         body.write(b'{"result":[')
         body.write_json_items(map(row_to_json, self.execute()))
@@ -144,7 +149,10 @@ class StatementExecution:
         return body.to_bytes()
 
     def render_csv(self) -> bytes:
-        """Return the fields without attributes. The columns are those of all rows, so the rows stay in memory."""
+        """Run the statement, and return CSV without the `@` attributes.
+
+        All rows are buffered in memory, because the header must list every column that occurs in any row.
+        """
         rows = []
         columns: dict[str, None] = {}
         for row in self.execute():
@@ -152,15 +160,14 @@ class StatementExecution:
             columns |= dict.fromkeys(cells)
             rows.append(cells)
         body = ResponseBuffer()
-        body.write(
-            ",".join(_quote_csv(name) if set(name) & set(',"\r\n') else name for name in columns).encode() + b"\r\n"
-        )
+        header = ",".join(_quote_csv(name) if set(name) & set(',"\r\n') else name for name in columns)
+        body.write(header.encode() + b"\r\n")
         for cells in rows:
             body.write(",".join(cells.get(name, "") for name in columns).encode() + b"\r\n")
         return body.to_bytes()
 
     def render_graph(self) -> bytes:
-        """Return the vertices and the edges of `collect_subgraph` as two lists."""
+        """Run the statement, and return a JSON body with the vertices and edges from `collect_subgraph`."""
         vertices, edges = self.collect_subgraph()
         body = ResponseBuffer()
         body.write(b'{"graph":{"vertices":[')
@@ -171,7 +178,10 @@ class StatementExecution:
         return body.to_bytes()
 
     def collect_subgraph(self) -> tuple[list[RecordRow], list[RecordRow]]:
-        """Return the vertices and edges of the result, the ends of the edges, and the edges between the vertices."""
+        """Run the statement, and return the vertices and edges to draw.
+
+        The result is extended with the endpoints of its edges, and then with all edges between its vertices.
+        """
         schema = self._fetch_schema()
         records = [row for row in self.execute() if isinstance(row, RecordRow)]
         vertices = {row.rid: row for row in records if schema.is_subclass(row.class_name or "", "V")}
@@ -191,7 +201,7 @@ class StatementExecution:
         return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
 
     def _read_records(self, rids: Iterable[RID], schema: Schema) -> dict[RID, RecordRow]:
-        """Read records, in their current state. Records that do not exist are left out."""
+        """Read the current version of the given records, skipping any that do not exist."""
         records = fetch_records(self._get_records, sorted(rids))
         return {record.rid: RecordRow.from_record(record, schema.time_zone) for record in records}
 
@@ -199,10 +209,10 @@ class StatementExecution:
         response = self._thread.run(self._session.client.raw.get(self._session.database, rids))
         return map(RawRecord.from_proto, response.records)
 
-    # --- the rows
+    # --- execution
 
     def execute(self) -> Iterator[SqlRow]:
-        """Run the statement. The rows of a query are computed when they are read."""
+        """Parse and run the statement, and return its rows. A SELECT is evaluated lazily, as its rows are consumed."""
         submitted = self._submitted
         if is_script(submitted.text) and not self._read_only:
             result = self._run_change(submitted.text, submitted.values, submitted.named)
@@ -210,13 +220,14 @@ class StatementExecution:
         statement = parse_statement(submitted.text, parameters=Parameters(submitted.values, submitted.named))
         self._request.read_only = isinstance(statement, Select)
         if isinstance(statement, Select):
-            return self._execute_select(
-                statement if statement.limit is not None else replace(statement, limit=submitted.limit)
-            )
+            if statement.limit is None:
+                statement = replace(statement, limit=submitted.limit)
+            return self._execute_select(statement)
         if isinstance(statement, Explain):
             return iter([build_plan_row(statement.select, self._fetch_schema())])
         if not isinstance(statement, WriteStatement):
-            raise StatementNotSupported(what=f"{submitted.text.split()[0].upper()[:50]} over HTTP", instead="")
+            keyword = submitted.text.split()[0].upper()[:50]
+            raise StatementNotSupported(what=f"{keyword} over HTTP", instead="")
         if self._read_only:
             raise InvalidRequest(detail=f"Cannot execute query on non idempotent statement: {submitted.text[:200]}")
         return iter(build_result_rows(statement, self._run_change(statement)))
@@ -232,6 +243,7 @@ class StatementExecution:
         return result
 
     def _execute_select(self, select: Select) -> Iterator[SqlRow]:
+        """Yield a query's rows. If a query on `OUser` finds nothing, rerun it on a synthetic row for this user."""
         client = self._session.client
         database = self._session.database
         selects_users = isinstance(select.target, ClassTarget) and to_lower_case(select.target.name) == "ouser"
@@ -244,8 +256,8 @@ class StatementExecution:
             if not selects_users:
                 raise
         if selects_users and not has_rows:
-            # Studio looks for its user in the class OUser, where only imported databases have users. Without this row
-            # it would store new settings each time that it shows a graph.
+            # Studio looks up its user in OUser, which is only populated in imported databases. Without this row,
+            # Studio would store new settings every time it shows a graph.
             columns = {"name": self._session.user, "status": "ACTIVE"}
             user = Select(tuple(Projection(Literal(value), name) for name, value in columns.items()))
             yield from execute_query(client.raw, self._thread, database, replace(select, target=QueryTarget(user)))
@@ -255,7 +267,7 @@ class StatementExecution:
 
 
 def format_batch_count(batches: int) -> bytes:
-    """Return the entry of an answer which says that the changes were not one write. It is empty if they were."""
+    """Return the `batches` field, which shows that the changes took several writes. It is empty for a single write."""
     return b',"batches":%d' % batches if batches > 1 else b""
 
 
@@ -265,7 +277,7 @@ def _collect_edge_rids(vertices: Iterable[RecordRow], prefix: str) -> set[RID]:
 
 
 def _format_csv_cell(value: Any) -> str:
-    """Return a value for CSV. As in OrientDB, everything except for numbers is in quotes."""
+    """Format a CSV cell. As in OrientDB, everything except numbers is quoted."""
     if value is None:
         return ""
     text = value if isinstance(value, str) else encode_json(value).decode()

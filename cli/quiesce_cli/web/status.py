@@ -1,7 +1,6 @@
-"""The status page at `/`: its files, and the paths below `/status/` from which it reads JSON.
+"""Serves the status page at `/`, and the JSON API under `/status/` that the page calls.
 
-Each request has the rights of the user who has logged in. The page changes no data; it can only start and cancel
-backups.
+Each request runs with the logged-in user's rights. The page can start and cancel backups, but cannot change any data.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
@@ -49,13 +48,13 @@ from quiesce_coordinator.health.report import fetch_health
 from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce_core.snapshot.lineage import Lineage
 
-# Nothing may be loaded from another host, and no other page may show this one in a frame.
+# Forbids loading resources from other hosts, and embedding the page in a frame.
 _CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 _PAGE_DIRECTORY = Path(__file__).with_name("page")
-# What the page gets if `quiesce web` has no address of a coordinator.
+# Placeholder responses for when no coordinator address is configured.
 _NO_COORDINATOR_HEADLINE = Headline(Urgency.NOTE, ("Unknown: `quiesce web` was started without --coordinator.",))
 _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "backups": {"policies": [], "snapshots": []},
@@ -69,28 +68,31 @@ _NO_BACKUPS: dict[str, dict[str, Any]] = {
 Result = TypeVar("Result")
 
 
+class _PageFile(NamedTuple):
+    gzipped_content: bytes
+    media_type: str
+    etag: str
+
+
 class PageFiles:
-    """The files of the page by their paths, compressed. The page itself has the empty path."""
+    """The page's static files, held in memory and keyed by URL path. index.html is served at the empty path."""
 
     def __init__(self, directory: Path = _PAGE_DIRECTORY) -> None:
-        self._files = {}
+        self._files: dict[str, _PageFile] = {}
         for path in directory.rglob("*.*"):
             content = path.read_bytes()
             media_type = mimetypes.guess_type(path.name)[0] or "application/octet-stream"
             etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
             name = path.relative_to(directory).as_posix()
-            self._files["" if name == "index.html" else f"status/{name}"] = (
-                gzip.compress(content, mtime=0),
-                media_type,
-                etag,
-            )
+            url_path = "" if name == "index.html" else f"status/{name}"
+            self._files[url_path] = _PageFile(gzip.compress(content, mtime=0), media_type, etag)
 
     def serve_file(self, path: str, headers: Headers) -> Response | None:
-        """Return a file, or None if there is no such file."""
+        """Return a response for a static file, honoring ETags and gzip support, or None if the path is unknown."""
         if path not in self._files:
             return None
         content, media_type, etag = self._files[path]
-        # The browser asks each time whether its copy is current, so a new version is used at once.
+        # `no-cache` makes the browser revalidate its copy every time, so an upgrade takes effect immediately.
         response_headers = {
             "ETag": etag,
             "Cache-Control": "no-cache",
@@ -107,19 +109,22 @@ class PageFiles:
 
 
 class StatusPage:
-    """The JSON that the page reads.
+    """The status page's JSON API.
 
     Args:
-        cluster: the addresses of the nodes.
-        coordinator: the addresses of the coordinators. Empty: unknown.
+        cluster: the node addresses.
+        coordinator: the coordinator addresses, or empty if none are configured.
     """
 
     def __init__(self, cluster: str, coordinator: str) -> None:
+        """Set up the status page's API for the given node and coordinator addresses."""
         self._cluster = cluster
         self._coordinator = coordinator
-        # A user's clients end with the client for the nodes, which belongs to the log-in.
+        # Keyed weakly by the login's node client, so that a user's coordinator client goes away with the login.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
+        # The cluster's cached ancestry, which identifies its snapshots in a shared repository.
         self._lineage: Lineage | None = None
+        # Maps (HTTP method, endpoint under /status/) to the handler.
         self.routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
             ("GET", "health"): self._fetch_report,
             ("GET", "nodes"): self._read_nodes,
@@ -142,27 +147,27 @@ class StatusPage:
         }
 
     async def respond(self, request: WebRequest) -> Response:
-        """Answer a request for JSON. The first argument of the path says what. Raises QuiesceError."""
+        """Dispatch an API request by its first path argument. Raises QuiesceError."""
         name = request.get_path_argument(0)
         if name in _NO_BACKUPS and not self._coordinator:
             return build_json_response({"answer": _NO_COORDINATOR_HEADLINE, **_NO_BACKUPS[name]})
         handler = self.routes.get((request.method, name))
         if handler is None:
-            return _build_error_response(HTTPStatus.NOT_FOUND, "NOT_FOUND", "The status page has no such path.")
+            return _build_error_response(HTTPStatus.NOT_FOUND, "NOT_FOUND", "Unknown status page endpoint.")
         try:
-            # Statements and the buttons have limits of their own.
+            # POST requests (statements and backup buttons) enforce their own timeouts.
             async with asyncio.timeout(STATUS_REQUEST_S if request.method == "GET" else None):
                 result = await handler(request)
             return result if isinstance(result, Response) else build_json_response(result)
         except TimeoutError:
-            detail = f"No answer within {STATUS_REQUEST_S} s."
+            detail = f"The request timed out after {STATUS_REQUEST_S} s."
             return _build_error_response(HTTPStatus.GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", detail)
 
     async def _fetch_report(self, request: WebRequest) -> HealthReport:
         client = request.session.client
         report, state = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
         if isinstance(state.read_error, NotAllowed):
-            # A user who may only read data has come for the data. Nothing is wrong with the cluster.
+            # The state is unknown only because this user may not read it, so do not report a problem with the cluster.
             conditions = [known for known in report.conditions if known.kind != ConditionKind.STATE_UNKNOWN]
             del report.conditions[:]
             report.conditions.extend(conditions)
@@ -173,7 +178,7 @@ class StatusPage:
         return {"answer": build_nodes_headline(statuses), "nodes": build_node_reports(statuses)}
 
     async def _read_backups(self, request: WebRequest) -> dict[str, Any]:
-        """`zone` is the time zone of the calendar."""
+        """Return the backup overview. The `zone` query parameter sets the calendar's time zone."""
         try:
             zone = ZoneInfo(request.options.get("zone", "UTC"))
         except (KeyError, ValueError, OSError):
@@ -186,7 +191,7 @@ class StatusPage:
         return await self._get_backup_reader(request).read_repositories(await self._fetch_lineage(request))
 
     async def _fetch_lineage(self, request: WebRequest) -> Lineage | None:
-        """Return the lineage of the cluster, because clusters may share a repository. None: no node has answered."""
+        """Return the cluster's lineage, which identifies its snapshots in a shared repository, or None if unknown."""
         client = request.session.client
         if self._lineage is None or self._lineage.cluster_id != client.cluster_id:
             with contextlib.suppress(QuiesceError):
@@ -225,39 +230,42 @@ class StatusPage:
 
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:
         if not self._coordinator:
-            raise InvalidRequest(detail="`quiesce web` was started without --coordinator, so it has no backups")
+            raise InvalidRequest(
+                detail="backups are unavailable because `quiesce web` was started without --coordinator"
+            )
         client = request.session.client
         if client not in self._readers:
             self._readers[client] = BackupReader(AsyncCoordinator(self._coordinator, **client.credentials))
         return self._readers[client]
 
     def _get_coordinator(self, request: WebRequest) -> AsyncCoordinator:
-        """Return the client for the coordinator that has the token of the request's user."""
+        """Return a coordinator client that uses the requesting user's token."""
         return self._get_backup_reader(request).coordinator
 
-    # --- the views Data and Query. The second argument of a path is a live database, or a `SnapshotPath`.
+    # --- The Data and Query views. The second path argument is a live database's name or a `SnapshotPath`.
 
     async def _list_readable_snapshots(self, request: WebRequest) -> dict[str, Any]:
         return await list_readable_snapshots(self._get_snapshot_client(request))
 
     async def _show_database(self, request: WebRequest) -> dict[str, Any]:
-        """Return the classes of a database, with their properties, indexes and numbers of records."""
+        """Return a database's classes, with their properties, indexes and record counts."""
         name = request.get_path_argument(1)
         session = request.session
         path = SnapshotPath.parse(name)
         if path is None:
             return _database_to_json(await session.client.raw.get_definition(name), session.user)
         opened = await self._open_snapshot(request, path)
-        return _database_to_json(opened.definition, session.user) | {"point": opened.point and opened.point.proto}
+        point = opened.point.proto if opened.point else None
+        return _database_to_json(opened.definition, session.user) | {"point": point}
 
     async def _run_query(self, request: WebRequest) -> Response:
-        """Run a statement that only reads, and return at most STATUS_ROWS rows."""
+        """Run a read-only statement, with a default limit of STATUS_ROWS rows."""
         statement = SubmittedStatement(await _read_statement_text(request), limit=STATUS_ROWS)
         body = await self._execute(request, statement, StatementExecution.render_json)
         return Response(body, HTTPStatus.OK, media_type=JSON)
 
     async def _read_graph(self, request: WebRequest) -> dict[str, Any]:
-        """Run a query, and return its vertices and edges. A vertex has the numbers of its edges, not their ids."""
+        """Run a query, and return its vertices and edges. Vertices carry edge counts instead of edge ids."""
         statement = SubmittedStatement(await _read_statement_text(request), graph=True, limit=STATUS_VERTICES)
         return await self._execute(request, statement, _build_graph_json)
 
@@ -276,10 +284,10 @@ class StatusPage:
         )
 
     async def _compare_with_now(self, request: WebRequest) -> dict[str, Any]:
-        """Compare a snapshot with the live database. A third argument is a class whose records are wanted."""
+        """Compare a snapshot with the live database. An optional third path argument selects one class's records."""
         await request.read_body()
         if (path := SnapshotPath.parse(request.get_path_argument(1))) is None:
-            raise InvalidRequest(detail="a comparison needs a snapshot")
+            raise InvalidRequest(detail="specify the snapshot to compare as DATABASE@SNAPSHOT@REPOSITORY")
         opened = await self._open_snapshot(request, path)
         lineage = await self._fetch_lineage(request)
         return await compare_with_now(request, path, opened, lineage, request.get_path_argument(2))
@@ -298,7 +306,7 @@ def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Resp
 
 
 def build_page_error_response(error: QuiesceError) -> Response:
-    """Return an error in the form that the page reads."""
+    """Return an error response in the status page's format."""
     statuses: dict[ErrorKind, HTTPStatus] = {
         NotAllowed: HTTPStatus.FORBIDDEN,
         reasons.request_too_large: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
@@ -310,22 +318,18 @@ def build_page_error_response(error: QuiesceError) -> Response:
 
 
 def build_login_required_response(message: str = "Log in first.") -> Response:
-    """Return the answer to a request without a session."""
+    """Return the 401 response for a request without a valid session."""
     return _build_error_response(HTTPStatus.UNAUTHORIZED, "NOT_AUTHENTICATED", message)
 
 
 def parse_login_body(body: bytes) -> tuple[str, str]:
-    """Return the name and the password in a request.
-
-    Raises:
-        InvalidRequest: there are none.
-    """
+    """Return the user name and password from a login request. Raises InvalidRequest if either is missing."""
     try:
         payload = decode_submitted_json(body, dict[str, str])
         return payload["user"], payload["password"]
     except (InvalidDocument, KeyError):
-        # Without the cause, which may quote the password.
-        raise InvalidRequest(detail="a log-in needs `user` and `password`") from None
+        # Suppress the cause, because it may contain the password.
+        raise InvalidRequest(detail="a login requires the `user` and `password` fields") from None
 
 
 async def list_databases(request: WebRequest) -> dict[str, Any]:
@@ -336,17 +340,19 @@ async def list_databases(request: WebRequest) -> dict[str, Any]:
 def _database_to_json(database: Database, user: str) -> dict[str, Any]:
     description = describe_database(database, user)
     schema = Schema(database)
-    kinds = {
-        definition.name: "vertex"
-        if schema.is_subclass(definition.name, "V")
-        else "edge"
-        if schema.is_subclass(definition.name, "E")
-        else ""
-        for definition in database.classes
-    }
-    classes = [{**class_json, "kind": kinds[class_json["name"]]} for class_json in description["classes"]]
+    classes = [
+        {**class_json, "kind": _get_class_kind(class_json["name"], schema)} for class_json in description["classes"]
+    ]
     records = sum(cluster.records for cluster in database.clusters)
     return {"answer": build_database_headline(database), "classes": classes, "records": records}
+
+
+def _get_class_kind(class_name: str, schema: Schema) -> str:
+    if schema.is_subclass(class_name, "V"):
+        return "vertex"
+    if schema.is_subclass(class_name, "E"):
+        return "edge"
+    return ""
 
 
 def _build_graph_json(execution: StatementExecution) -> dict[str, Any]:
@@ -362,18 +368,20 @@ def _build_graph_json(execution: StatementExecution) -> dict[str, Any]:
 
 async def _read_statement_text(request: WebRequest) -> str:
     try:
-        return str((await request.parse_body(lambda body: decode_submitted_json(body, dict[str, str])))["command"])
+        payload = await request.parse_body(lambda body: decode_submitted_json(body, dict[str, str]))
+        return str(payload["command"])
     except (InvalidDocument, KeyError):
-        raise InvalidRequest(detail="the request has no `command`") from None
+        raise InvalidRequest(detail="the body must be a JSON object with a `command` field") from None
 
 
 def _vertex_to_json(row: RecordRow) -> dict[str, Any]:
+    """Convert a vertex to JSON, replacing its edge lists with counts under `@edges`."""
     fields = graph_element_to_json(row)
     links = {
         name: value
         for name, value in fields.items()
         if name.startswith(EDGE_FIELD_PREFIXES) and isinstance(value, list)
     }
-    return {name: value for name, value in fields.items() if name not in links} | {
-        "@edges": {name: len(value) for name, value in links.items() if value}
-    }
+    other_fields = {name: value for name, value in fields.items() if name not in links}
+    edge_counts = {name: len(value) for name, value in links.items() if value}
+    return other_fields | {"@edges": edge_counts}

@@ -1,6 +1,6 @@
-"""The chart of the view Backups: the request rate of each node over time.
+"""Builds the chart in the status page's Backups view, which shows each node's request rate over time.
 
-The nodes remember their own rates. So the chart is complete even if the page is opened in the middle of a backup.
+Each node keeps its own history, so the chart is complete even if the page is opened in the middle of a backup.
 """
 
 from __future__ import annotations
@@ -19,20 +19,22 @@ from quiesce.v1.node_pb2 import RequestRate
 from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 
 _MIN_PERIOD_S = 60
-# In a longer period, each point is the average of several seconds.
+# For longer periods, each point is an average over several seconds.
 _MAX_POINTS = 240
 
 
 async def fetch_traffic(client: AsyncClient, options: Mapping[str, str]) -> dict[str, Any]:
-    """Return the request rates of the last minute. With the option `since_ms`, they begin earlier.
+    """Fetch every node's request rate, and return the chart data.
+
+    The chart covers the last minute. The `since_ms` query parameter extends it, up to REQUEST_RATE_S seconds.
 
     Raises:
-        NotAllowed: the user lacks the right `monitor`.
+        NotAllowed: the user does not have the `monitor` right.
     """
     try:
         since_ms = int(options.get("since_ms") or clock_ms())
     except ValueError:
-        raise InvalidRequest(detail="`since_ms` must be a whole number") from None
+        raise InvalidRequest(detail="`since_ms` must be an integer") from None
     period_s = min(max((clock_ms() - since_ms) // 1000, _MIN_PERIOD_S), REQUEST_RATE_S)
 
     async def fetch_rate(node_id: int) -> tuple[RequestRate, int]:
@@ -41,7 +43,7 @@ async def fetch_traffic(client: AsyncClient, options: Mapping[str, str]) -> dict
         except (NotAllowed, NotAuthenticated):
             raise
         except QuiesceError:
-            # A node that is down has no line. The conditions at the top of the page say why.
+            # Draw no line for a node that is down. The conditions at the top of the page explain why.
             rate = RequestRate()
         return rate, clock_ms()
 
@@ -52,24 +54,24 @@ async def fetch_traffic(client: AsyncClient, options: Mapping[str, str]) -> dict
 
 
 def build_traffic_chart(answers: Mapping[int, tuple[RequestRate, int]], period_s: int, now_ms: int) -> dict[str, Any]:
-    """Put the rates of all nodes on one time axis.
+    """Align the nodes' per-second request counts on one time axis, averaging them down to at most _MAX_POINTS points.
 
     Args:
-        answers: by node id, the answer of the node and the time of its arrival, in Unix milliseconds.
+        answers: each node's response and the time it arrived in Unix milliseconds, keyed by node id.
         period_s: the length of the axis.
         now_ms: the end of the axis, in Unix milliseconds.
 
     Returns:
-        The middle of each point's period in `times_ms`. For each node, the requests per second at each point, and its
-        reads and writes in the last second. None stands for an unknown rate.
+        `times_ms` lists the midpoint of each interval. `nodes` lists each node's requests per second in every
+        interval, and its reads and writes in the last second. An unknown rate is None.
     """
     step_s = math.ceil(period_s / _MAX_POINTS)
     now_s = now_ms // 1000
-    # Points end at multiples of the step, so that they keep their values while the chart moves.
+    # Align the intervals to multiples of the step, so that points keep their values as the chart scrolls.
     point_ends_s = [end_s for end_s in range(now_s - period_s + 1, now_s + 1) if end_s % step_s == 0]
 
     def describe_node(node_id: int, rate: RequestRate, arrived_ms: int) -> dict[str, Any]:
-        # The seconds of a node begin at any moment of ours. Rounding up gives every node a value for `now_s`.
+        # A node's seconds are not aligned with ours. Rounding up ensures that every node has a value for `now_s`.
         last_end_s = math.ceil((arrived_ms - rate.age_ms) / 1000)
         first_end_s = last_end_s - len(rate.reads) + 1
         reads_by_end_s = dict(enumerate(rate.reads, start=first_end_s))

@@ -1,7 +1,7 @@
-"""The client library: records and databases of a cluster, its nodes, and its coordinator.
+"""The client library: access to a cluster's databases and records, and administration of its nodes and backups.
 
 Start with `AsyncClient` in `client.py`, or `AsyncCoordinator` in `coordinator/`. Each class `AsyncX` has a blocking
-form `X`. `calls.py` sends each call to a suitable node and retries it.
+counterpart `X`. `calls.py` routes each call to a suitable node and handles retries.
 
 The library never imports the daemons, and raises only the errors of `quiesce.errors`.
 """

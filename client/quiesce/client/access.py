@@ -1,4 +1,4 @@
-"""The clients for the users of a cluster, and for its audit log."""
+"""Clients for user management and for the audit log."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from quiesce.v1.users_pb2 import User
 
 
 class AsyncUsers:
-    """Log-in, users and tokens. Use it as `AsyncClient.users`.
+    """Logs in, and manages users and tokens. Available as `AsyncClient.users`.
 
     Without TLS, a method that would send a password or a token raises SecretWithoutTls.
     """
@@ -41,15 +41,16 @@ class AsyncUsers:
         """Exchange a password for a token, which is valid for a week.
 
         Args:
-            name: the name of the user.
+            name: the user name.
             password: the user's password.
 
         Returns:
-            The secret in `token`, for the argument `token` of a client, and its `info` with `id` and `expires`.
+            The new token. Pass its `token` field as the `token` argument of a client. Its `info` field contains `id`
+            and `expires`.
 
         Raises:
-            LogInFailed: the user does not exist, is locked, or has another password.
-            TooManyLogIns: there were too many attempts.
+            LogInFailed: the password is wrong, or the user does not exist or is locked.
+            TooManyLogIns: there were too many login attempts.
 
         Example:
             >>> user = client.users.create("ada", password="correct horse", roles=["reader"])
@@ -58,13 +59,15 @@ class AsyncUsers:
         """
         require_tls(self._calls.connections.credentials, "password")
         call = rpc.Users.LogIn(name=name, password=password)
-        # Only users may ask for the members. So ask the nodes that are known so far, which name the leader.
+        # Normal routing needs the member list, which only authenticated users may read. Instead, try the known
+        # addresses in turn and follow redirects to the leader.
         addresses = deque(self._calls.router.addresses)
         attempts = self._calls.new_retry_state(call.method.operation, call.idempotency)
         while True:
-            # A busy node takes seconds to check a password, and counts an abandoned attempt as a failed one.
             now_s = time.monotonic()
             address = addresses[0]
+            # Allow at least half of the remaining time, because a busy node takes seconds to check a password and
+            # counts an abandoned attempt as a failed login.
             timeout_s = max(attempts.start_attempt(now_s), attempts.check_remaining_s(now_s) / 2)
             try:
                 return models.Token.from_proto(await self._calls.connections.call(address, call, timeout_s))
@@ -79,13 +82,12 @@ class AsyncUsers:
                 await attempts.back_off()
 
     async def who_am_i(self, token: str = "", *, confirmed: bool = False) -> models.User:
-        """Return the user of a token (default: of the caller). Only coordinators may ask for other tokens.
-
-        With `confirmed`, a node that has been cut off for ten seconds does not answer for such a token.
+        """Return the user who owns a token. By default, this is the caller.
 
         Args:
-            token: the token to look up; empty: the caller's.
-            confirmed: refuse an answer that may be outdated.
+            token: the token to look up (default: the caller's). Only coordinators may look up other tokens.
+            confirmed: when looking up another token, reject results that may be stale. A node that has been cut off
+                from the cluster for ten seconds then refuses the request.
 
         Returns:
             The user, with `name`, `roles` and `databases`.
@@ -115,8 +117,8 @@ class AsyncUsers:
         """Create a user.
 
         Args:
-            name: the name, of letters, digits and the characters . _ - @
-            password: at least 8 characters. Without one, the user needs a token.
+            name: the user name, consisting of letters, digits and the characters . _ - @
+            password: at least 8 characters. A user without a password can only authenticate with a token.
             roles: any of `"reader"`, `"writer"`, `"developer"`, `"monitor"`, `"backup"`, `"operator"`, `"admin"`,
                 `"purger"` and `"auditor"`.
             databases: the databases that the user may use (default: all).
@@ -125,7 +127,7 @@ class AsyncUsers:
             The new user.
 
         Raises:
-            UserExists: there is a user with this name.
+            UserExists: a user with this name already exists.
 
         Example:
             >>> client.users.create("web", roles=["writer"], databases=["shop"]).roles
@@ -144,16 +146,16 @@ class AsyncUsers:
         databases: Sequence[str] | None = None,
         locked: bool | None = None,
     ) -> models.User:
-        """Change a user. Arguments that are None change nothing. The changes apply to existing tokens at once.
+        """Update a user. Arguments that are None are left unchanged. Changes apply to existing tokens immediately.
 
         Args:
-            name: the name of the user.
+            name: the user name.
             roles: the new roles, as in `create`.
-            databases: the databases that the user may use; an empty list: all.
-            locked: whether the user's password and tokens are refused.
+            databases: the databases that the user may use. An empty list allows all databases.
+            locked: whether to lock the user. The password and tokens of a locked user are rejected.
 
         Returns:
-            The changed user.
+            The updated user.
 
         Raises:
             UnknownUser: there is no such user.
@@ -163,7 +165,8 @@ class AsyncUsers:
             >>> client.users.update("web", roles=["reader", "monitor"]).roles
             ['reader', 'monitor']
         """
-        values: dict[str, Any] = {"roles": roles and _to_roles(roles), "databases": databases, "locked": locked}
+        role_values = _to_roles(roles) if roles else roles
+        values: dict[str, Any] = {"roles": role_values, "databases": databases, "locked": locked}
         changed = {field: value for field, value in values.items() if value is not None}
         user = arguments.build_message(User, **changed)
         fields = FieldMask(paths=sorted(changed))
@@ -171,19 +174,19 @@ class AsyncUsers:
         return models.User.from_proto(response)
 
     async def set_password(self, name: str, password: str, *, old_password: str = "") -> models.User:
-        """Change a password, and end all tokens of the user.
+        """Change a user's password and revoke all of the user's tokens.
 
         Args:
-            name: the name of the user.
-            password: the new password, of at least 8 characters.
-            old_password: the current password, which is needed to change your own.
+            name: the user name.
+            password: the new password, at least 8 characters long.
+            old_password: the current password. Required when you change your own password.
 
         Returns:
-            The changed user.
+            The updated user.
 
         Raises:
             UnknownUser: there is no such user.
-            LogInFailed: it is the caller's own password, and `old_password` is wrong.
+            LogInFailed: you are changing your own password, and `old_password` is wrong.
 
         Example:
             >>> user = client.users.create("web", roles=["writer"])
@@ -198,7 +201,7 @@ class AsyncUsers:
         """Delete a user and its tokens.
 
         Args:
-            name: the name of the user.
+            name: the user name.
 
         Raises:
             UnknownUser: there is no such user.
@@ -210,13 +213,13 @@ class AsyncUsers:
         await self._calls.call_leader(rpc.Users.Delete(name=name))
 
     async def list(self) -> builtins.list[models.User]:
-        """Return all users with their tokens, by name.
+        """Return all users and their tokens, sorted by user name.
 
         Returns:
             The users, each with `name`, `roles`, `databases`, `locked`, `created` and `tokens`.
 
         Raises:
-            NotAllowed: the caller lacks the right `users`.
+            NotAllowed: the caller does not have the `users` right.
 
         Example:
             >>> user = client.users.create("web", roles=["writer"])
@@ -227,16 +230,16 @@ class AsyncUsers:
         return [models.User.from_proto(user) for page in pages for user in page.users]
 
     async def create_token(self, user: str, *, description: str = "", ttl: Duration | None = None) -> models.Token:
-        """Create a token for a program.
+        """Create a token with which an application can authenticate as a user.
 
         Args:
-            user: the name of the user.
+            user: the user name.
             description: what the token is for.
             ttl: the token expires after this duration (default: never).
 
         Returns:
-            The secret in `token`, for the argument `token` of a client, and its `info` with `id` and `expires`. The
-            secret cannot be read again later.
+            The new token. Pass its `token` field as the `token` argument of a client. This secret cannot be retrieved
+            again later. The `info` field contains `id` and `expires`.
 
         Raises:
             UnknownUser: there is no such user.
@@ -254,11 +257,11 @@ class AsyncUsers:
         return models.Token.from_proto(response)
 
     async def revoke_tokens(self, user: str = "", token_id: str = "") -> None:
-        """End tokens.
+        """Revoke one or all of a user's tokens.
 
         Args:
-            user: the user (default: only the token of the caller ends).
-            token_id: the beginning of a token's id (default: all tokens of the user).
+            user: the user name. If omitted, only the token that the caller is using is revoked.
+            token_id: the id of the token to revoke, or a prefix of the id (default: all of the user's tokens).
 
         Raises:
             UnknownUser, UnknownToken: there is no such user or token.
@@ -280,22 +283,22 @@ _CHAINS = AuditChain.values()[1:]
 
 
 class AsyncAuditLog:
-    """Who did what. Use it as `AsyncClient.audit`."""
+    """Reads and verifies the audit log, which records who did what. Available as `AsyncClient.audit`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
 
     async def list_entries(self, *, since: datetime | None = None) -> list[models.AuditEntry]:
-        """Return the entries of the audit log, the newest last. It needs the right `audit`.
+        """Return the audit log entries, oldest first. Requires the `audit` right.
 
         Args:
-            since: only the entries from this time on (default: all).
+            since: return only entries at or after this time (default: all entries).
 
         Returns:
             The entries, each with `time`, `user`, `call`, `subject` and `result`.
 
         Raises:
-            NotAllowed: the caller lacks the right `audit`.
+            NotAllowed: the caller does not have the `audit` right.
 
         Example:
             >>> entries = client.audit.list_entries(since=datetime.now(UTC) - timedelta(hours=1))
@@ -305,18 +308,19 @@ class AsyncAuditLog:
         since_ms = to_time_ms("since", since)
         entries = list[AuditEntry]()
         for chain in _CHAINS:
-            entries += (await self._read_audit_chain(chain, since_ms))[0]
+            chain_entries, _ = await self._read_audit_chain(chain, since_ms)
+            entries += chain_entries
         entries.sort(key=lambda entry: entry.time_ms)
         return [models.AuditEntry.from_proto(entry) for entry in entries if entry.time_ms >= since_ms]
 
     async def verify(self) -> tuple[list[models.AuditEntry], list[int]]:
-        """Check that no entry is missing or changed on any node.
+        """Verify that no audit log entry was removed or modified on any node.
 
         Returns:
-            All entries, the newest of each chain last, and the ids of the nodes that did not answer.
+            A pair of lists: all entries, oldest first within each chain, and the ids of the unreachable nodes.
 
         Raises:
-            AuditLogChanged: an entry is missing or changed, or two nodes have different entries.
+            AuditLogChanged: an entry is missing or was modified, or two nodes store different entries.
 
         Example:
             >>> entries, unreachable_ids = client.audit.verify()
@@ -338,14 +342,16 @@ class AsyncAuditLog:
                 failure = error
         if not copies and failure is not None:
             raise failure
+
         check_copies(copies)
-        return [models.AuditEntry.from_proto(entry) for entry in max(copies.values(), key=len)], unreachable_ids
+        longest_copy = max(copies.values(), key=len)
+        return [models.AuditEntry.from_proto(entry) for entry in longest_copy], unreachable_ids
 
     async def _read_verified_entries(self, address: str) -> list[AuditEntry]:
-        """Return the entries of one node, after a check of their chains."""
+        """Read all entries from one node and verify their hash chains."""
         verified_entries = list[AuditEntry]()
         for chain in _CHAINS:
-            entries, state = await self._read_audit_chain(chain, 0, address)
+            entries, state = await self._read_audit_chain(chain, since_ms=0, address=address)
             check_chain(entries, state)
             verified_entries += entries
         return verified_entries
@@ -353,7 +359,11 @@ class AsyncAuditLog:
     async def _read_audit_chain(
         self, chain: AuditChain.ValueType, since_ms: int, address: str = ""
     ) -> tuple[list[AuditEntry], AuditChainState]:
-        """Return the end of a chain, and where the chain begins and ends. Without an address, any node may answer."""
+        """Page backwards through one chain until an entry older than `since_ms` is reached.
+
+        Return the entries, oldest first, and the state that records where the chain starts and ends. The entries
+        come from the node at `address`, or from any node if it is empty.
+        """
         pages = list[list[AuditEntry]]()
         call = rpc.Audit.List(chain=chain)
         state = None
@@ -362,7 +372,8 @@ class AsyncAuditLog:
                 response = await self._calls.connections.call(address, call, self._calls.timeout_s)
             else:
                 response = await self._calls.call_any_node(call)
-            # The newest entry belongs to the first page. The oldest ones may be deleted meanwhile.
+            # The log may change while it is read. Take the end of the chain from the first response, which contains
+            # the newest entry, and its start from the latest response, because old entries may have been deleted.
             state = state or response.state
             state.deleted_through = response.state.deleted_through
             if response.entries:

@@ -1,4 +1,4 @@
-"""The client for the administration of the nodes of a cluster."""
+"""The client for node administration: membership, status, leases and leadership."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
 
 
 class AsyncAdmin:
-    """Calls for operators. Use it as `AsyncClient.admin`."""
+    """Administers the nodes of a cluster. Available as `AsyncClient.admin`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
 
     async def members(self) -> models.MemberList:
-        """Return the members, the leader's id (0: unknown) and the cluster's id.
+        """Return the cluster members, the leader's node id (0 if unknown) and the cluster id.
 
         Returns:
             The list, with `members`, `leader_id` and `cluster_id`. Each member has `node_id` and `address`.
 
         Raises:
-            Unavailable: no node answers.
+            Unavailable: no node is reachable.
 
         Example:
             >>> [member.node_id for member in client.admin.members().members]
@@ -41,21 +41,21 @@ class AsyncAdmin:
         return models.MemberList.from_proto(member_list)
 
     async def add_node(self, node_id: int, address: str) -> models.MemberList:
-        """Add a node, which must be started with `--join`. It gets the log, but no vote until it is promoted.
+        """Add a node as a learner, which replicates the log but does not vote until it is promoted.
 
-        If `node_id` is 0, the node has no data, and the cluster chooses a new id. The node then replaces a member that
-        has the same address and does not answer.
+        The node must be started with `--join`. For a node without data, pass 0 as `node_id` to let the cluster assign
+        a new id. The node then replaces an unreachable member that has the same address.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
             address: `host:port` of the new node.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> client.admin.add_node(4, "127.0.0.1:7").members[-1].learner
@@ -65,18 +65,18 @@ class AsyncAdmin:
         return await self._change_membership(rpc.Node.AddNode(node_id=node_id, address=address))
 
     async def promote_node(self, node_id: int) -> models.MemberList:
-        """Give a node a vote after it has caught up. Nothing changes if the node votes already.
+        """Promote a learner that has caught up to a voting member. Does nothing if the node is already a voter.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode: the node is not a member.
-            MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of votes.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of voters.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> client.admin.promote_node(3).members[-1].learner
@@ -85,20 +85,22 @@ class AsyncAdmin:
         return await self._change_membership(rpc.Node.PromoteNode(node_id=node_id))
 
     async def remove_node(self, node_id: int, *, force: bool = False) -> models.MemberList:
-        """Remove a node permanently. Nothing changes if it is removed already. A leader first hands leadership over.
+        """Remove a node permanently. Does nothing if the node was already removed.
+
+        If the node is the leader, it transfers leadership first.
 
         Args:
-            node_id: the id of the node.
-            force: remove the node even if the cluster then tolerates no further failure.
+            node_id: the node id.
+            force: remove the node even if the cluster could not tolerate another failure afterwards.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode: the node was never a member.
-            MembershipChangeRefused: too few of the remaining nodes answer to form a majority. Or the node runs, and the
-                cluster could not lose another node without it; `force` removes it anyway.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            MembershipChangeRefused: too few of the remaining nodes are reachable to form a quorum. Also raised, unless
+                `force` is set, if the node is running and the cluster could not tolerate a failure without it.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> members = client.admin.add_node(5, "127.0.0.1:7")
@@ -108,28 +110,28 @@ class AsyncAdmin:
         return await self._change_membership(rpc.Node.RemoveNode(node_id=node_id, force=force))
 
     async def replace_node(self, node_id: int, address: str = "") -> models.MemberList:
-        """Remove a node that has lost its data, and add a successor at its address, or at `address`.
+        """Replace a node that lost its data with a successor that has a new node id.
 
-        `replacements` in the result has the new id. The daemon of the old node becomes the successor by itself.
+        The new id is listed in the result's `replacements`. The old node's daemon becomes the successor automatically.
 
         Args:
-            node_id: the id of the node.
-            address: `host:port` of the successor; empty: the address of the old node.
+            node_id: the node id.
+            address: `host:port` of the successor (default: the address of the old node).
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode: the node was never a member.
-            MembershipChangeRefused: the node still takes part, or too few of the other nodes answer.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            MembershipChangeRefused: the node is still active, or too few of the other nodes are reachable.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
-            A node that still works is not replaced:
+            A healthy node cannot be replaced:
 
             >>> client.admin.replace_node(client.admin.members().leader_id)
             Traceback (most recent call last):
-            quiesce.errors.MembershipChangeRefused: The members were not changed: ...
+            quiesce.errors.MembershipChangeRefused: Cannot change the cluster membership: ...
         """
         return await self._change_membership(rpc.Node.ReplaceNode(node_id=node_id, address=address))
 
@@ -137,15 +139,15 @@ class AsyncAdmin:
         """Change the address of a node.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
             address: the new `host:port`.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> members = client.admin.add_node(6, "127.0.0.1:7")
@@ -156,16 +158,16 @@ class AsyncAdmin:
         return await self._change_membership(rpc.Node.ChangeNodeAddress(node_id=node_id, address=address))
 
     async def hold_level(self, held: bool) -> models.ClusterLevel:
-        """Hold the level of the cluster, or let it rise again. Return the level.
+        """Hold the cluster level at its current value, or release the hold.
 
         Args:
-            held: True keeps the level during an upgrade, so that the nodes can still be downgraded.
+            held: True prevents the level from rising during an upgrade, so that the nodes can still be downgraded.
 
         Returns:
             The `level`, and whether it is `held`.
 
         Raises:
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> client.admin.hold_level(False).held
@@ -179,11 +181,11 @@ class AsyncAdmin:
         return models.MemberList.from_proto(member_list)
 
     async def status(self, node: int | str, *, timeout: Duration | None = None) -> models.NodeStatus:
-        """Return the state of one node, given its id or its address. An address may belong to any cluster.
+        """Return the status of one node.
 
         Args:
-            node: the id of the node, or its `host:port`.
-            timeout: seconds or a timedelta (default: the timeout of the client).
+            node: the node id, or the node's `host:port`. An address may also refer to a node of another cluster.
+            timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The status, with `role` (such as `"leader"`), `serving`, `applied_index`, `disk` and `lease`.
@@ -206,16 +208,16 @@ class AsyncAdmin:
     async def statuses(
         self, *, timeout: Duration = 2.0
     ) -> list[tuple[models.Member, models.NodeStatus | QuiesceError]]:
-        """Return each member with its state or its error, by node id.
+        """Return the status of every member, sorted by node id.
 
         Args:
-            timeout: how long each node may take to answer.
+            timeout: how long to wait for each node.
 
         Returns:
-            Pairs of a member and its status. A node that does not answer has an error in place of the status.
+            `(member, status)` pairs. If a node does not respond, its pair contains the error instead of a status.
 
         Raises:
-            Unavailable: no node answers.
+            Unavailable: no node is reachable.
 
         Example:
             >>> [(member.node_id, status.serving) for member, status in client.admin.statuses(timeout=10)]
@@ -230,26 +232,27 @@ class AsyncAdmin:
             except QuiesceError as error:
                 return error
 
-        return list(zip(members, await asyncio.gather(*map(fetch_status, members)), strict=True))
+        statuses = await asyncio.gather(*map(fetch_status, members))
+        return list(zip(members, statuses, strict=True))
 
     async def request_rate(
         self, node_id: int, period: Duration = 60, *, timeout: Duration | None = None
     ) -> models.RequestRate:
-        """Return the number of reads and writes that a node has served in each second of a recent period.
+        """Return the number of reads and writes that a node served in each second of a recent period.
 
-        A node remembers one hour, and nothing from before its start.
+        A node keeps these counts for one hour, and loses them when it restarts.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
             period: how far to look back.
-            timeout: seconds or a timedelta (default: the timeout of the client).
+            timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The lists `reads` and `writes`, with the oldest second first.
 
         Raises:
             UnknownNode: the cluster has no node with this id.
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> client.admin.request_rate(1, timedelta(minutes=1)).reads
@@ -261,22 +264,23 @@ class AsyncAdmin:
     async def acquire_lease(
         self, node_id: int, owner: str, reason: str, ttl: Duration, *, keep_serving: bool = False, soft: bool = False
     ) -> models.ReplicaLease:
-        """Lease a node for at most `ttl`. It is drained, unless `keep_serving` is set.
+        """Acquire a lease on a node for at most `ttl`. The node is drained unless `keep_serving` is set.
 
         Args:
-            node_id: the id of the node.
-            owner: who holds the lease, as the status shows it.
+            node_id: the node id.
+            owner: the name of the lease holder, which is shown in the status.
             reason: why the node is leased.
-            ttl: the duration of the lease, from a second to 24 hours.
+            ttl: the lease duration, from one second to 24 hours.
             keep_serving: do not drain the node. The lease then only lets its owner use the node's checkpoint.
-            soft: clients avoid the node, but it ends no read and answers new calls, as during a backup.
+            soft: drain the node as a backup does. Clients avoid it, but it lets running reads finish and still
+                accepts new calls.
 
         Returns:
-            The lease. Its `epoch` identifies it, and `expires` is its end.
+            The lease. Its `epoch` identifies it, and `expires` is its expiry time.
 
         Raises:
             LeaseInUse, ClusterDegraded, UnknownNode: the lease was refused.
-            OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
+            OutcomeUnknown: the response was lost. If the lease was granted, it expires automatically.
 
         Example:
             >>> lease = client.admin.acquire_lease(3, "ada", "new disk", timedelta(minutes=10))
@@ -295,18 +299,18 @@ class AsyncAdmin:
         return models.ReplicaLease.from_proto(await self._calls.call_leader(call))
 
     async def renew_lease(self, epoch: int, ttl: Duration, *, keep_serving: bool = False) -> models.ReplicaLease:
-        """Extend a lease to `ttl` from now. With `keep_serving` the node returns to service now.
+        """Renew a lease, so that it expires `ttl` from now.
 
         Args:
             epoch: the `epoch` of the lease.
-            ttl: the duration of the lease, from a second to 24 hours.
-            keep_serving: end the drain, but keep the lease.
+            ttl: the lease duration, from one second to 24 hours.
+            keep_serving: return the node to service immediately, but keep the lease.
 
         Returns:
-            The lease with its new end in `expires`.
+            The lease, with the new expiry time in `expires`.
 
         Raises:
-            LeaseLost: the lease has ended.
+            LeaseLost: the lease is no longer held, for example because it expired.
 
         Example:
             >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60, keep_serving=True)
@@ -320,13 +324,13 @@ class AsyncAdmin:
         return models.ReplicaLease.from_proto(response)
 
     async def release_lease(self, epoch: int) -> None:
-        """Release a lease. This is no error if the lease has ended.
+        """Release a lease. Does nothing if the lease has already expired or been released.
 
         Args:
             epoch: the `epoch` of the lease.
 
         Raises:
-            NotAllowed: the caller lacks the right for this call.
+            NotAllowed: the caller does not have the required right.
 
         Example:
             >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60, keep_serving=True)
@@ -335,13 +339,13 @@ class AsyncAdmin:
         await self._calls.call_leader(rpc.Node.ReleaseLease(epoch=epoch))
 
     async def release_space(self, node_id: int) -> models.ReleaseSpaceResponse:
-        """End the views and remove the checkpoints that hold disk space on a node. Return their numbers.
+        """Free disk space on a node by closing its views and removing its checkpoints.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
 
         Returns:
-            The numbers of `views` and `checkpoints`.
+            The number of `views` closed and the number of `checkpoints` removed.
 
         Raises:
             UnknownNode: the cluster has no node with this id.
@@ -353,10 +357,10 @@ class AsyncAdmin:
         return models.ReleaseSpaceResponse.from_proto(await self._call_node(node_id, rpc.Node.ReleaseSpace()))
 
     async def transfer_leadership(self, to_node_id: int = 0) -> int:
-        """Make another node the leader, and return its id. With 0 it is the most up-to-date follower.
+        """Transfer leadership to another node.
 
         Args:
-            to_node_id: the id of the node that should lead.
+            to_node_id: the node that should become the leader (default: the most up-to-date follower).
 
         Returns:
             The id of the new leader.
@@ -369,7 +373,7 @@ class AsyncAdmin:
             2
         """
         call = rpc.Node.TransferLeadership(to_node_id=to_node_id)
-        # With a named node, a second attempt finds the transfer done. Without one, it would move leadership again.
+        # A retry is only safe with an explicit target. Without one, it would transfer leadership a second time.
         if to_node_id:
             call.idempotency = Idempotency.IDEMPOTENT
         return (await self._calls.call_leader(call)).leader_id

@@ -1,4 +1,8 @@
-"""Sends small requests together in one call, because a call costs more than they do."""
+"""Combines small concurrent requests into one gRPC call, because the per-call overhead exceeds their own cost.
+
+Gets, lookups and writes go through a `BatchedMethod`, which queues them. A `Batcher` decides when to flush the
+queues. A flush sends each queue as one `Records.Combine` call, and every caller receives its own response or error.
+"""
 
 from __future__ import annotations
 
@@ -16,47 +20,50 @@ if TYPE_CHECKING:
     from quiesce.v1.records_pb2_grpc import RecordsAsyncStub
 
     Metadata = tuple[tuple[str, str], ...]
-# Larger requests are sent alone.
+# Larger requests bypass batching.
 _MAX_BATCHED_REQUEST_BYTES = 4 << 10
-# With several calls on their way, the node works on one while this process handles the answers to another.
+# Limiting the batch size keeps several calls in flight: the node works on one batch while this process handles the
+# responses to another.
 _MAX_BATCH_REQUESTS = 32
-# A request waits this long at most for the answers to others.
+# The longest time that a request waits for the previous batch to complete.
 LINGER_S = 0.005
 
 
 class Batcher:
-    """Decides when the small requests of a client leave. Its reads have one such object, and its writes another.
+    """Decides when to flush queued requests. A client has one batcher for reads and another for writes.
 
-    A request leaves at once if the last departure has all its answers. Otherwise it waits for them, and then leaves
-    together with all that were made in the meantime.
+    A request is sent without delay if all calls of the previous flush have completed. Otherwise it waits for them,
+    for at most LINGER_S, and is then sent together with the requests that were queued in the meantime.
     """
 
     def __init__(self) -> None:
-        # The number of departures, and of the last one's calls without an answer. Earlier calls delay no request.
-        self._flush_count = self._calls_in_flight = 0
+        self._flush_count = 0
+        # Counts only the calls of the latest flush. Older calls never delay a request.
+        self._calls_in_flight = 0
         self._flush_callbacks: list[Callable[[], None]] = []
         self._scheduled_flush: asyncio.Handle | None = None
 
     @property
     def has_pending(self) -> bool:
-        """Whether requests wait, which the next ones can join."""
+        """Whether requests are queued, so that new requests can join their batch."""
         return bool(self._flush_callbacks)
 
     def schedule_flush(self, on_flush: Callable[[], None]) -> None:
-        """Call `on_flush` when the next requests leave."""
+        """Call `on_flush` at the next flush, and schedule that flush if necessary."""
         self._flush_callbacks.append(on_flush)
         if self._scheduled_flush is None:
             loop = asyncio.get_running_loop()
-            self._scheduled_flush = (
-                loop.call_later(LINGER_S, self.flush) if self._calls_in_flight else loop.call_soon(self.flush)
-            )
+            if self._calls_in_flight:
+                self._scheduled_flush = loop.call_later(LINGER_S, self.flush)
+            else:
+                self._scheduled_flush = loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Let the waiting requests leave now."""
+        """Send the queued requests now."""
         if self._scheduled_flush is not None:
             self._scheduled_flush.cancel()
             self._scheduled_flush = None
-        self._flush_count = self._flush_count + 1
+        self._flush_count += 1
         self._calls_in_flight = 0
         callbacks = self._flush_callbacks
         self._flush_callbacks = []
@@ -65,7 +72,7 @@ class Batcher:
 
     @contextmanager
     def track_call(self) -> Iterator[None]:
-        """Count a call of the last departure until it has its answer, or has failed."""
+        """Count a call as in flight during the block. When the last call completes, bring the next flush forward."""
         flush_number = self._flush_count
         self._calls_in_flight += 1
         try:
@@ -74,21 +81,22 @@ class Batcher:
             if flush_number == self._flush_count:
                 self._calls_in_flight -= 1
                 if self._scheduled_flush is not None and not self._calls_in_flight:
-                    # The callers that got the answer run first, because they may have further requests.
+                    # `call_soon` lets the callers that just got a response run first and queue more requests.
                     self._scheduled_flush.cancel()
                     self._scheduled_flush = asyncio.get_running_loop().call_soon(self.flush)
 
 
 class _PendingRequest(NamedTuple):
     request: Any
+    # Resolves to None if the request is alone in its batch. The caller then sends it directly.
     response: asyncio.Future[Any]
     timeout_s: float
 
 
 class BatchedMethod:
-    """A method of the service `Records`. It is called like the method itself, and raises the same errors.
+    """A batching wrapper for one method of the `Records` service.
 
-    Requests that leave at the same time share a call.
+    It is called like the gRPC method and raises the same errors, but requests that are flushed together share a call.
     """
 
     def __init__(self, records: RecordsAsyncStub, kind: Literal["get", "lookup", "write"], batcher: Batcher) -> None:
@@ -100,7 +108,10 @@ class BatchedMethod:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __call__(self, request: Any, *, timeout: float, metadata: Metadata) -> Any:
-        """Send a request and return the answer.
+        """Send a request, as part of a batch if possible, and return its response.
+
+        The request gets its own gRPC call if it is large, if no other request is queued with it, or if its response
+        does not fit into a combined response.
 
         Raises:
             grpc.aio.AioRpcError: the call failed.
@@ -119,6 +130,7 @@ class BatchedMethod:
                 async with asyncio.timeout(timeout):
                     if (response := await future) is not None:
                         return response
+                # No other request joined the batch.
                 with self._batcher.track_call():
                     return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
             except TimeoutError:
@@ -126,7 +138,7 @@ class BatchedMethod:
             except QuiesceError as error:
                 if not is_error(error, reasons.max_response_bytes_exceeded):
                     raise
-                # The answer is too large for a combined answer.
+                # The response is too large for a batch, so repeat the request on its own.
         return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
 
     def _flush_pending(self, metadata: Metadata) -> None:
@@ -140,17 +152,19 @@ class BatchedMethod:
             task.add_done_callback(self._tasks.discard)
 
     async def _send_batch(self, batch: Sequence[_PendingRequest], metadata: Metadata) -> None:
+        """Send the requests in one Combine call, and resolve each caller's future with a response or an error."""
         with self._batcher.track_call():
             request = records_pb2.CombineRequest(max_response_bytes=MESSAGE_BYTES)
             for pending in batch:
                 getattr(request.parts.add(), self._kind).CopyFrom(pending.request)
             timeout_s = max(pending.timeout_s for pending in batch)
-            remaining_error: BaseException = OutcomeUnknown(detail="the node ended the call without an answer")
+            # The error for any request that is still unresolved when the call finishes.
+            remaining_error: BaseException = OutcomeUnknown(detail="the node closed the call without responding")
             try:
                 async for response in self._records.Combine(request, timeout=timeout_s, metadata=metadata):
                     for part in response.parts:
                         _resolve_future(batch[part.place].response, self._unpack_part(part))
-            except BaseException as error:  # noqa: BLE001  the callers get it
+            except BaseException as error:  # noqa: BLE001  passed on to the callers
                 remaining_error = error
             for pending in batch:
                 _resolve_future(pending.response, remaining_error)
@@ -164,7 +178,7 @@ class BatchedMethod:
 
 
 def _resolve_future(future: asyncio.Future[Any], result: Any) -> None:
-    """Give a caller its answer or error."""
+    """Complete a future with a response or an exception, unless it is already done."""
     if future.done():
         return
     if isinstance(result, BaseException):

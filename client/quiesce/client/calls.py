@@ -1,8 +1,13 @@
-"""Sends each call to a suitable node, and retries on other nodes until it succeeds or its time is over.
+"""Routes each call to a suitable node, and retries on other nodes until the call succeeds or times out.
 
-`RetryState` decides how long an attempt may take, whether to retry, and which error to raise at the end. `Discovery`
-finds the members, follows which of them is drained, and probes nodes that do not serve until they serve again.
-`quiesce.client.routing` chooses the node, and `quiesce.client.sites` chooses the cluster.
+A call is one operation that the application requested. It consists of attempts, each of which goes to one node.
+
+* `CallDispatcher` runs the retry loop.
+* `RetryState` sets the timeout of each attempt, decides whether to retry, and chooses the final error.
+* `Discovery` fetches the member list, tracks which node is drained, and probes failed nodes until they serve again.
+
+`quiesce.client.routing` chooses the node, and `quiesce.client.sites` chooses the cluster. The client "moves" when it
+switches from the former primary to a promoted standby.
 """
 
 from __future__ import annotations
@@ -55,19 +60,20 @@ from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 ATTEMPT_TIMEOUT_S = 2.0
-# A call avoids a failed leader for this long, because the other nodes probably elect a new one.
+# A call avoids a failed leader for this long, because the other nodes are probably electing a new one.
 ELECTION_WAIT_S = 5.0
-# The refusal of a retry says nothing about the attempts before it.
-LOST_ATTEMPT = "An attempt got no answer, and may have been applied"
-# The refusals of a cluster that is not the primary, and of addresses that the client's cluster no longer has.
+# Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
+LOST_ATTEMPT = "An earlier attempt received no response and may have been applied"
+# These errors mean that the cluster is not the primary.
 _ROLE_REFUSALS = (reasons.read_only_cluster, ClusterReplaced)
+# These errors mean that an address no longer belongs to the client's cluster.
 _ADDRESS_REFUSALS = (WrongCluster, reasons.cluster_awaits_restore)
-# The part of its time for which a call waits for a promotion. It needs the rest on the new primary.
+# The fraction of its timeout that a call may spend waiting for a promotion. The rest is reserved for the new primary.
 _PROMOTION_WAIT_FRACTION = 0.8
 
 
 class CallDispatcher:
-    """The calls of one client. They go to one cluster at a time."""
+    """Routes and retries all calls of one client. The calls go to one cluster at a time."""
 
     def __init__(
         self,
@@ -86,33 +92,35 @@ class CallDispatcher:
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
         self.discovery = Discovery(self.router, self.connections, self.tracker)
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
-        # The node that gets the reads that wait now.
+        # The node that will receive the currently queued batch of reads.
         self._batch_address: str | None = None
         self.connections.call_before_disconnect(self._leave_loop)
 
     async def _leave_loop(self) -> None:
+        """Stop the background tasks and reset the state that is bound to the current event loop."""
         await self.tracker.stop()
         await self.discovery.stop()
-        # A semaphore belongs to the first loop that waits for it.
+        # A semaphore is bound to the first loop that waits for it.
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
 
     def new_retry_state(self, operation: str, idempotency: Idempotency, timeout_s: float | None = None) -> RetryState:
-        """Return the state of the attempts for a call that begins now. Error messages name the `operation`."""
+        """Create the retry state for a call that starts now. `operation` describes the call in error messages."""
         self.connections.check_usable()
         total_s = self.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
         return RetryState(operation, idempotency, time.monotonic(), total_s, self._attempt_timeout_s, self._random)
 
     async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:
-        """Make a call that any serving node may answer."""
+        """Send a call to any serving node, with retries."""
         attempts = self.new_retry_state(call.method.operation, call.idempotency)
         return await self.call_with_retries(build_selector(call), call.request, attempts)
 
     async def call_leader(
         self, call: RpcCall[ResponseT], timeout_s: float | None = None, *, may_move: bool = False
     ) -> ResponseT:
-        """Make a call that only the leader answers.
+        """Send a call to the leader, with retries.
 
-        It continues on a new primary only with `may_move`, because a node id, for example, means another node there.
+        The call is retried on a new primary only if `may_move` is set, because its arguments may be specific to one
+        cluster. For example, the same node id refers to a different node there.
         """
         attempts = self.new_retry_state(call.method.operation, call.idempotency, timeout_s)
         attempts.may_move = may_move
@@ -126,10 +134,15 @@ class CallDispatcher:
         *,
         target: RoutingTarget = RoutingTarget.SERVING,
     ) -> Response:
-        """Call until a node answers, an error cannot be retried, or the time is over."""
+        """Send a unary request, retrying until it succeeds, fails with a non-retryable error, or times out.
+
+        `select_method` picks the gRPC method from the connection to the chosen node. The call holds a request slot
+        throughout, which limits the number of concurrent calls of this client.
+        """
         await self.discovery.wait_for_members(attempts)
         self.discovery.refresh_members_if_stale()
         attempts.cluster_id = attempts.cluster_id or self.connections.cluster_id
+
         slots = self._slots[target]
         await _acquire_request_slot(slots, attempts)
         try:
@@ -157,9 +170,10 @@ class CallDispatcher:
         *,
         target: RoutingTarget = RoutingTarget.SERVING,
     ) -> AsyncGenerator[Response, None]:
-        """Yield the answers of a stream. Other nodes are tried only before the first answer.
+        """Open a server stream on a suitable node and yield its responses.
 
-        The timeout of the call applies to the first answer, and then again to each further answer.
+        Failures are retried only until the first response has been delivered. The call's timeout restarts after each
+        response, so it does not limit the duration of the whole stream.
         """
         await self.discovery.wait_for_members(attempts)
         self.discovery.refresh_members_if_stale()
@@ -202,11 +216,12 @@ class CallDispatcher:
             raise ClusterReplaced(successor_id=self.connections.cluster_id)
 
     def _assign_cluster(self, attempts: RetryState, request: Any) -> None:
-        """Direct the next attempt to the current cluster.
+        """Bind the next attempt to the current cluster, and check that this is safe if the client has moved.
 
         Raises:
-            ClusterReplaced: the call belongs to a cluster that the client has left.
-            FailedAfterChange: that cluster may have applied the call, and the new one would not recognize the retry.
+            ClusterReplaced: the call is pinned to a cluster that the client has left.
+            FailedAfterChange: the former cluster may have applied the call, and the new cluster would not recognize
+                the retry as a duplicate.
         """
         if self.tracker.former_ids:
             if attempts.maybe_changed:
@@ -215,7 +230,7 @@ class CallDispatcher:
             elif not attempts.may_move:
                 self.check_not_moved(attempts.cluster_id)
             if getattr(request, "min_index", 0):
-                # The index may be from the log of a former cluster. A linearizable read is recent enough in any case.
+                # The index may refer to a former cluster's log. A linearizable read is always recent enough.
                 request.min_index = 0
                 request.consistency = READ_CONSISTENCY_LINEARIZABLE
         attempts.cluster_id = self.connections.cluster_id
@@ -223,7 +238,7 @@ class CallDispatcher:
     async def _prepare_retry(
         self, attempts: RetryState, address: str, error: QuiesceError, *, final: bool = False
     ) -> None:
-        """Record a failed attempt. Raise the error of the call, unless another node or a new primary may answer."""
+        """Record a failed attempt. Return if it can be retried on another node or a new primary, otherwise raise."""
         try:
             self.handle_failed_attempt(attempts, address, error, final=final)
         except NotApplied as refusal:
@@ -231,7 +246,7 @@ class CallDispatcher:
                 raise
 
     async def wait_for_primary(self, attempts: RetryState, refusal: NotApplied) -> bool:
-        """If a refusal shows that the primary may be elsewhere, search for it. Return whether to retry."""
+        """Search for a new primary if `refusal` suggests that there is one. Return whether to retry the call."""
         if not attempts.cluster_id or not is_error(refusal, *_ROLE_REFUSALS, *_ADDRESS_REFUSALS):
             return False
         attempts.last_error = refusal
@@ -242,13 +257,12 @@ class CallDispatcher:
         )
 
     async def _choose_next_node(self, target: RoutingTarget, attempts: RetryState) -> str:
-        """Return the next node to ask. If all nodes were asked already, pause first."""
+        """Return the address for the next attempt. Back off first if every node was already tried in this round."""
         is_first_read = target is RoutingTarget.SERVING and not attempts.tried_in_round
-        address = (
-            self._choose_node_for_read_batch()
-            if is_first_read
-            else self.router.choose_node(target, time.monotonic(), attempts.tried_in_round)
-        )
+        if is_first_read:
+            address = self._choose_node_for_read_batch()
+        else:
+            address = self.router.choose_node(target, time.monotonic(), attempts.tried_in_round)
         if address is None and target is RoutingTarget.LEADER and self._should_retry_failed_leader(attempts):
             address = self.router.leader
         while address is None:
@@ -259,16 +273,16 @@ class CallDispatcher:
         return address
 
     def _should_retry_failed_leader(self, attempts: RetryState) -> bool:
-        """Return whether to ask the leader that the other nodes name, although no probe has reached it.
+        """Return whether to try the node that the others report as leader, even though probes cannot reach it.
 
-        A leader that hangs is replaced within seconds. One that is still named after that may only be too slow for the
-        probes, and no other node can answer the call.
+        A leader that hangs is replaced within seconds. If it is still the leader after that, it may simply be too slow
+        for the probe timeout, and no other node can handle the call.
         """
         has_waited = time.monotonic() - attempts.started_s >= ELECTION_WAIT_S
         return has_waited and bool(self.router.leader) and self.router.leader not in attempts.tried_in_round
 
     def _choose_node_for_read_batch(self) -> str | None:
-        """Return the node for a read. Reads that leave together share one, and so a call."""
+        """Choose the node for a read. Reads that are queued together go to the same node, so they can share a call."""
         if self._batch_address is None or not self.connections.read_batcher.has_pending:
             self._batch_address = self.router.choose_node(RoutingTarget.SERVING, time.monotonic())
         return self._batch_address
@@ -276,24 +290,35 @@ class CallDispatcher:
     def handle_failed_attempt(
         self, attempts: RetryState, address: str, error: QuiesceError, *, final: bool = False
     ) -> None:
-        """Record a failed attempt. Raise its error if it was the `final` one, or if another attempt is not useful."""
+        """Record a failed attempt, and start the background work that it calls for.
+
+        That work is probing failed nodes, refreshing the member list, or searching for a new primary. The method
+        returns normally if the call should be retried, and raises the call's error if the failure is not retryable or
+        `final` is set.
+        """
         now_s = time.monotonic()
         can_retry = attempts.record_failure(self.router, address, error, now_s)
         if is_error(error, reasons.awaiting_restore):
+            # This node is empty and waiting for a restore. If all nodes are, retrying cannot help.
             attempts.awaiting_restore |= {address}
             if attempts.awaiting_restore.issuperset(self.router.addresses):
                 error = reasons.cluster_awaits_restore()
                 can_retry = False
+
         if address == self._batch_address:
-            # Further reads must not follow those that wait for this node.
+            # Keep new reads from joining the batch that is queued for the failed node.
             self._batch_address = None
         if self.router.list_blocked_nodes(now_s):
             self.discovery.start_probing()
         if self.router.members_stale:
             self.discovery.refresh_members_if_stale()
+
+        # Search for a new primary if this cluster is no longer the primary or no longer at this address. Also search
+        # if it seems to be down and some configured addresses are not its members, because they may be a standby's.
         is_down = is_unanswered(error) or isinstance(error, NoLeader)
         if is_error(error, *_ROLE_REFUSALS, *_ADDRESS_REFUSALS) or (is_down and self.tracker.list_foreign_addresses()):
             self.tracker.start_search()
+
         if final or not can_retry:
             with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                 raise attempts.choose_final_error(error, now_s)
@@ -302,7 +327,7 @@ class CallDispatcher:
 async def fetch_pages(
     send: Callable[[RpcCall[ResponseT]], Awaitable[ResponseT]], call: RpcCall[ResponseT]
 ) -> list[ResponseT]:
-    """Return all pages of a list, whose method has the fields `page_token` and `next_page_token`."""
+    """Fetch every page of a paginated call. Its request must have `page_token`, and its response `next_page_token`."""
     pages: list[Any] = [await send(call)]
     while pages[-1].next_page_token:
         call.request.page_token = pages[-1].next_page_token
@@ -311,10 +336,10 @@ async def fetch_pages(
 
 
 async def _acquire_request_slot(slots: asyncio.Semaphore, attempts: RetryState) -> None:
-    """Wait until fewer than CLIENT_REQUESTS requests are on their way.
+    """Acquire a request slot, waiting if CLIENT_REQUESTS requests are already in flight.
 
     Raises:
-        NoAnswer: that took longer than the call may take.
+        NoAnswer: the call timed out while waiting for a slot.
     """
     if not slots.locked():
         await slots.acquire()
@@ -324,11 +349,11 @@ async def _acquire_request_slot(slots: asyncio.Semaphore, attempts: RetryState) 
         async with asyncio.timeout(remaining_s):
             await slots.acquire()
     except TimeoutError:
-        detail = f"{CLIENT_REQUESTS:,} earlier requests of this client have no answer yet"
+        detail = f"{CLIENT_REQUESTS:,} earlier requests from this client are still waiting for a response"
         raise NoAnswer(addresses="the cluster", seconds=f"{remaining_s:.3g}", detail=detail) from None
 
 
-# After a timeout, the next attempt gets this much more time. So calls that always take long can succeed.
+# Each timeout extends the next attempt by this factor, so that calls that are always slow can eventually succeed.
 TIMEOUT_GROWTH = 1.5
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
@@ -337,7 +362,7 @@ MIN_ATTEMPT_S = 0.05
 
 
 def is_unanswered(error: QuiesceError) -> bool:
-    """Whether the error only says that no answer arrived."""
+    """Whether the error only means that no response was received."""
     return isinstance(error, Unavailable | DeadlineExceeded | OutcomeUnknown)
 
 
@@ -349,15 +374,15 @@ def is_outcome_ambiguous(error: QuiesceError) -> bool:
 
 
 def describe_failure(error: QuiesceError | None) -> str:
-    """Return why an attempt failed, without its time and nodes."""
+    """Return the cause of a failed attempt, without the duration and the addresses."""
     if error is None or type(error) is DeadlineExceeded:
-        return "the time is over"
-    # The end of the detail says most, as in "failed to connect to all addresses: Connection refused".
+        return "timed out"
+    # The last part is the most specific, as in "failed to connect to all addresses: Connection refused".
     return error.fields["detail"].rpartition(": ")[2] if "detail" in error.fields else error.message()
 
 
 def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
-    """Return what an error says about the node that sent it."""
+    """Convert the error of an attempt into an event that updates the router's state for that node."""
     match error:
         case NotLeader():
             return NodeNotLeading(address, error.fields.get("leader_address", ""))
@@ -373,35 +398,36 @@ def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
 
 @dataclass(slots=True)
 class RetryState:
-    """The state of a call's attempts. Times are seconds of the monotonic clock."""
+    """Tracks the attempts of one call. Times are in seconds on the monotonic clock."""
 
     operation: str
     idempotency: Idempotency
     started_s: float
-    # For all attempts together.
+    # The timeout of the whole call, including retries.
     timeout_s: float
-    # For the first attempt. `start_attempt` gives later ones more.
+    # The timeout of the first attempt. `start_attempt` increases it after each timeout.
     attempt_timeout_s: float
     random: Random
-    # The node that was asked last.
+    # The node of the latest attempt.
     address: str = ""
-    # A round asks each node once. `back_off` ends it.
+    # A round tries each node at most once. `back_off` starts a new round.
     tried_in_round: set[str] = field(default_factory=set)
-    # The nodes that have answered that they wait for a restore.
+    # The nodes that reported that they are waiting for a restore.
     awaiting_restore: frozenset[str] = frozenset()
     timeout_count: int = 0
     backoff_count: int = 0
-    # Some attempt may have taken effect although it failed.
+    # Whether any failed attempt may have taken effect.
     maybe_applied: bool = False
     last_error: QuiesceError | None = None
-    # The current attempt has less than its usual time, because the call ends.
+    # Whether the call's deadline leaves the current attempt less time than usual.
     attempt_shortened: bool = False
-    # For error messages: the nodes that were asked in any round, in order.
+    # For error messages: the ordered set of nodes that were tried in any round.
     contacted: dict[str, None] = field(default_factory=dict)
-    # For error messages: the seconds of the whole call, if these attempts are a part of it.
+    # For error messages: the timeout of the enclosing call, if this state covers only one of its steps.
     reported_timeout_s: float = 0.0
-    # The cluster that was asked last, and whether the call may continue on a cluster that has replaced it.
+    # The cluster of the latest attempt.
     cluster_id: str = ""
+    # Whether the call may be retried on a new primary that has replaced that cluster.
     may_move: bool = True
 
     @property
@@ -410,19 +436,19 @@ class RetryState:
         return self.maybe_applied and self.idempotency is not Idempotency.READ_ONLY
 
     def pin_to_cluster(self, cluster_id: str) -> None:
-        """Keep the call on the cluster from which its session or position comes. An empty id allows any cluster."""
+        """Pin the call to the cluster that issued its session or log position. An empty id allows any cluster."""
         self.cluster_id = cluster_id
         self.may_move = not cluster_id
 
     def derive_with_timeout(self, timeout_s: float) -> RetryState:
-        """Return the attempts for a part of this call. Their errors name the time and the nodes of the whole call."""
+        """Create the retry state for one step of this call. Its errors report the whole call's timeout and nodes."""
         return RetryState(
-            self.operation,
-            self.idempotency,
-            time.monotonic(),
-            round(max(0.0, timeout_s), 2),
-            self.attempt_timeout_s,
-            self.random,
+            operation=self.operation,
+            idempotency=self.idempotency,
+            started_s=time.monotonic(),
+            timeout_s=round(max(0.0, timeout_s), 2),
+            attempt_timeout_s=self.attempt_timeout_s,
+            random=self.random,
             last_error=self.last_error,
             contacted=self.contacted,
             reported_timeout_s=self.reported_timeout_s or self.timeout_s,
@@ -440,7 +466,7 @@ class RetryState:
         return remaining_s
 
     def start_attempt(self, now_s: float) -> float:
-        """Begin an attempt, and return the seconds it may take.
+        """Start an attempt and return its timeout in seconds.
 
         Raises:
             QuiesceError: no time is left.
@@ -449,61 +475,64 @@ class RetryState:
         base_timeout_s = min(self.attempt_timeout_s, self.timeout_s / 3)
         self.attempt_shortened = remaining_s < base_timeout_s
         if self.idempotency is Idempotency.NOT_IDEMPOTENT:
-            # There is no other attempt after a lost answer, so this attempt gets all the time.
+            # The call cannot be retried after a lost response, so this attempt gets all of the remaining time.
             return remaining_s
         limit_s = min(remaining_s, base_timeout_s * TIMEOUT_GROWTH**self.timeout_count)
         # If the rest would be too short for another attempt, this attempt gets all of the remaining time.
         return remaining_s if remaining_s - limit_s < base_timeout_s / 4 else limit_s
 
     def record_failure(self, router: Router, address: str, error: QuiesceError, now_s: float) -> bool:
-        """Record why an attempt failed, and return whether another attempt is useful."""
+        """Record why an attempt failed, and return whether the call can be retried."""
         router.handle_event(to_routing_event(address, error), now_s)
         self.contacted[address] = None
-        # That another node leads does not explain why the leader gave no answer. Neither does the timeout of a last
-        # attempt that had only a few milliseconds.
-        explains_nothing = isinstance(error, NotLeader) or (
-            self.attempt_shortened and isinstance(error, DeadlineExceeded)
-        )
-        if self.last_error is None or not explains_nothing:
+
+        # Keep the most informative error for the final message. A redirect does not explain why the leader failed to
+        # respond, and neither does the timeout of a last attempt that only had a few milliseconds.
+        timed_out = isinstance(error, DeadlineExceeded)
+        is_uninformative = isinstance(error, NotLeader) or (self.attempt_shortened and timed_out)
+        if self.last_error is None or not is_uninformative:
             self.last_error = error
-        self.timeout_count += isinstance(error, DeadlineExceeded)
+        if timed_out:
+            self.timeout_count += 1
+
         if is_outcome_ambiguous(error):
             self.maybe_applied = True
             return self.idempotency is not Idempotency.NOT_IDEMPOTENT
         return error.retryable
 
     def choose_final_error(self, error: QuiesceError, now_s: float) -> QuiesceError:
-        """Return the error to raise if no other attempt is made."""
+        """Return the error to raise when the call is not retried any further."""
         return self.build_timeout_error(max(now_s - self.started_s, 0.1)) if is_outcome_ambiguous(error) else error
 
     def build_timeout_error(self, waited_s: float | None = None) -> QuiesceError:
-        """Return the error to raise if no time is left, or after `waited_s` seconds.
+        """Build the error for a call that timed out, or that gave up after `waited_s` seconds.
 
-        It names the time and the nodes of the whole call. It is NotApplied or OutcomeUnknown.
+        The error is OutcomeUnknown if an attempt may have changed something, and otherwise a NotApplied. It reports
+        the duration and the nodes of the whole call.
         """
         addresses = ", ".join(self.contacted) or "any node"
         seconds = f"{round(waited_s or self.reported_timeout_s or self.timeout_s, 1):g}"
         if self.maybe_changed:
             return OutcomeUnknown(
-                detail=f"no answer from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
+                detail=f"no response from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
             )
         if self.last_error is None or is_unanswered(self.last_error):
             return NoAnswer(addresses=addresses, seconds=seconds, detail=describe_failure(self.last_error))
         if isinstance(self.last_error, NotLeader) and (leader := self.last_error.fields.get("leader_address")):
             return NoAnswer(
-                addresses=leader, seconds=seconds, detail="it is the leader, but cannot be reached from here"
+                addresses=leader, seconds=seconds, detail="this node is the leader, but the client cannot reach it"
             )
         return self.last_error
 
     async def back_off(self) -> None:
-        """Pause before the same nodes are asked again. The pauses grow, and vary at random.
+        """Sleep before the next round of attempts, using exponential backoff with jitter.
 
         Raises:
             QuiesceError: no time is left.
         """
         backoff_s = min(INITIAL_BACKOFF_S * 2**self.backoff_count, MAX_BACKOFF_S) * self.random.uniform(0.5, 1.0)
         if self.last_error is not None and "retry_ms" in self.last_error.fields:
-            # Wait at least as long as the server asked. The random factor spreads clients that were refused together.
+            # Wait at least as long as the server asked. Jitter spreads out clients that were rejected at the same time.
             retry_after_s = float(self.last_error.fields["retry_ms"]) / 1000
             backoff_s = max(backoff_s, retry_after_s * self.random.uniform(1.0, 1.5))
         self.backoff_count += 1
@@ -513,20 +542,21 @@ class RetryState:
 
 
 PROBE_TIMEOUT_S = 1.0
-# Seconds between probes. The first ones are short, so that a recovered node is soon used again. They grow, because many
-# clients must not overload a node that is down.
+# Probe intervals start short, so that a recovered node is used again quickly. They then grow, so that a large number of
+# clients does not overload a node that is down.
 MIN_PROBE_INTERVAL_S = 0.2
 MAX_PROBE_INTERVAL_S = 2.0
-# A client that makes calls asks for the members at least this often.
+# An active client refreshes the member list at least this often.
 REFRESH_S = 5.0
-# A node answers WatchDrain after this time at the latest. It is less than REFRESH_S, so the answer replaces that call.
+# The longest time that a node holds a WatchDrain long poll. The response includes the member list, so keeping this
+# below REFRESH_S makes a separate refresh unnecessary.
 DRAIN_WAIT_S = 4.0
-# A client without calls for this time stops following drains, so that it costs the nodes nothing.
+# A client that has been idle for this long stops watching for drains, so that it puts no load on the nodes.
 IDLE_S = 30.0
 
 
 class Discovery:
-    """Asks nodes for the members, and whether they serve."""
+    """Keeps the router informed about the cluster's members and which of them are serving."""
 
     def __init__(self, router: Router, connections: ConnectionPool, tracker: PrimaryTracker) -> None:
         self._tracker = tracker
@@ -537,23 +567,48 @@ class Discovery:
         self._discover_task: asyncio.Task[QuiesceError | None] | None = None
         self._probe_task: asyncio.Task[None] | None = None
         self._drain_watch_task: asyncio.Task[None] | None = None
-        # Set while `_drain_watch_task` runs, after the members were requested for the first time.
+        # Set while `_drain_watch_task` is running, once its initial request for the member list has finished.
         self._drain_known = asyncio.Event()
-        self._refreshed_s = self._last_used_s = 0.0
+        self._refreshed_s = 0.0
+        self._last_used_s = 0.0
         self._has_members = False
 
     @property
     def cluster_id(self) -> str | None:
-        """The id of the cluster that gets the calls, or None until its members are known."""
+        """The id of the cluster that receives the calls, or None until its members are known."""
         return self._connections.cluster_id if self._has_members else None
 
     async def wait_for_members(self, attempts: RetryState) -> None:
-        """Wait until the members and the drained node are known, or until the call has no time left.
+        """Make sure that the router knows the members and the drained node before a call is routed.
+
+        The client's first call discovers the cluster. Any call restarts the background drain watch if it has stopped,
+        which happens when the client is idle or moves to another event loop.
 
         Raises:
-            NoAnswer: no node answered.
+            NoAnswer: no node responded before the call timed out.
         """
-        known_cluster_id = self.cluster_id
+        was_discovered = self.cluster_id is not None
+        if not was_discovered:
+            await self._wait_for_first_discovery(attempts)
+
+        self._connections.bind_to_loop()
+        if self._drain_watch_task is None:
+            # This is the first call in this event loop. Reseed, so that forked workers do not all choose the same
+            # nodes and backoff delays.
+            self._random.seed()
+            self._tracker.schedule_search()
+
+        self._last_used_s = time.monotonic()
+        if self._drain_watch_task is None or self._drain_watch_task.done():
+            self._drain_watch_task = asyncio.create_task(self._watch_drains(refresh=was_discovered))
+        if was_discovered and not self._drain_known.is_set():
+            # Proceed even if the refresh times out. At worst, the call goes to the drained node.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(attempts.check_remaining_s(self._last_used_s) / 4):
+                    await self._drain_known.wait()
+
+    async def _wait_for_first_discovery(self, attempts: RetryState) -> None:
+        """Query the seed addresses, with backoff, until a node reports its cluster or the call times out."""
         while self.cluster_id is None:
             self._connections.bind_to_loop()
             attempts.contacted.update(dict.fromkeys(self._seeds))
@@ -564,41 +619,31 @@ class Discovery:
             discover_task = self._discover_task
             await asyncio.wait({discover_task}, timeout=remaining_s)
             self._connections.check_usable()
-            if not discover_task.done() or (error := discover_task.result()) is None:
+            error = discover_task.result() if discover_task.done() else None
+            if error is None:
                 continue
             if not (error.retryable or is_outcome_ambiguous(error)):
                 raise error
             attempts.last_error = error
             await attempts.back_off()
-        if known_cluster_id is None:
-            attempts.contacted.clear()
-        self._connections.bind_to_loop()
-        if self._drain_watch_task is None:
-            # This is the first call in this event loop. Forked workers must not all choose the same nodes and pauses.
-            self._random.seed()
-            self._tracker.schedule_search()
-        self._last_used_s = time.monotonic()
-        if self._drain_watch_task is None or self._drain_watch_task.done():
-            self._drain_watch_task = asyncio.create_task(self._watch_drains(refresh=known_cluster_id is not None))
-        if known_cluster_id is not None and not self._drain_known.is_set():
-            # Without an answer the call continues: at worst it reaches the drained node.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(attempts.check_remaining_s(self._last_used_s) / 4):
-                    await self._drain_known.wait()
+        attempts.contacted.clear()
 
     async def _watch_drains(self, *, refresh: bool) -> None:
-        """Keep a call of WatchDrain open until the client is idle. With `refresh`, first ask for the members.
+        """Long-poll WatchDrain and pass each result to the router, until the client becomes idle.
 
-        A node that a backup drains refuses no call, so a refusal cannot tell the client to avoid it.
+        This is necessary because a node that is drained for a backup still accepts calls, so no error would make the
+        client avoid it. With `refresh`, fetch the member list first.
         """
         try:
             if refresh:
                 await self._discover_members(self._list_known_addresses())
+            # Release the calls that are waiting for an up-to-date member list.
             self._drain_known.set()
+
             request = node_pb2.WatchDrainRequest(wait_ms=int(DRAIN_WAIT_S * 1000))
             failures = 0
             while time.monotonic() - self._last_used_s < IDLE_S:
-                # The leader learns of a drain first.
+                # Prefer the leader, because it learns of a drain first.
                 leader = self._router.leader
                 address = leader if leader and not failures else self._random.choice(self._router.addresses)
                 try:
@@ -607,7 +652,7 @@ class Discovery:
                     )
                     self.update_members(members)
                 except QuiesceError:
-                    # The node is down or overloaded, or its version lacks the method.
+                    # The node is down, overloaded, or too old to support WatchDrain.
                     await asyncio.sleep(min(MIN_PROBE_INTERVAL_S * 2**failures, MAX_PROBE_INTERVAL_S))
                     failures = min(failures + 1, 10)
                 else:
@@ -617,25 +662,25 @@ class Discovery:
             self._drain_known.clear()
 
     def refresh_members_if_stale(self) -> None:
-        """Ask for the members in the background if they may have changed.
+        """Refresh the member list in the background if it may be out of date.
 
-        Nodes are added and removed. Without this, a client that is rarely used could find that all nodes it knows are
-        gone.
+        Nodes are added and removed over time. Without a refresh, a rarely used client could find that all of its known
+        nodes are gone.
         """
         if self._connections.is_closed:
             return
         overdue = time.monotonic() - self._refreshed_s >= REFRESH_S
-        if not (overdue or self._router.members_stale) or (
-            self._discover_task is not None and not self._discover_task.done()
-        ):
+        if not (overdue or self._router.members_stale):
             return
-        # This counts even if no node answers. Otherwise the next call would ask again at once.
+        if self._discover_task is not None and not self._discover_task.done():
+            return
+        # Record the refresh even if it fails, otherwise the next call would immediately start another one.
         self._refreshed_s = time.monotonic()
         addresses = self._choose_serving_address() if overdue else self._list_known_addresses()
         self._discover_task = asyncio.create_task(self._discover_members(addresses))
 
     def start_probing(self) -> None:
-        """Start to probe the nodes that do not serve. The probes end when all nodes serve."""
+        """Start probing the nodes that are not serving. Probing stops when all of them serve again."""
         if self._connections.is_closed:
             return
         if self._probe_task is None or self._probe_task.done():
@@ -647,12 +692,12 @@ class Discovery:
         self._discover_task = None
         self._probe_task = None
         self._drain_watch_task = None
-        # Calls that still wait must learn that the client is closed.
+        # Wake up waiting calls, so that they notice that the client is closed.
         self._drain_known.set()
         self._drain_known = asyncio.Event()
 
     async def _discover_cluster(self, grace_s: float) -> QuiesceError | None:
-        """Choose the first cluster among those at the given addresses. Return the error if no node answers."""
+        """Query the seed addresses and choose the initial cluster. Return an error if no node responds."""
         survey = await self._tracker.survey_addresses(PROBE_TIMEOUT_S, grace_s)
         if not survey.clusters:
             return self._merge_discovery_errors(survey.errors)
@@ -660,9 +705,9 @@ class Discovery:
         return None
 
     async def _discover_members(self, addresses: Iterable[str]) -> QuiesceError | None:
-        """Ask all addresses at once, and use the first answer. Return the error if no node answers.
+        """Update the member list from whichever address responds first. Return an error if none responds.
 
-        So a node that hangs causes no delay.
+        All addresses are queried concurrently, so a node that hangs causes no delay.
         """
         tasks = [asyncio.create_task(self._fetch_members(address)) for address in dict.fromkeys(addresses)]
         errors: list[QuiesceError] = []
@@ -679,12 +724,13 @@ class Discovery:
         return self._merge_discovery_errors(errors)
 
     def _merge_discovery_errors(self, errors: Sequence[QuiesceError]) -> QuiesceError:
+        """Reduce the errors of all addresses to one, preferring an explicit rejection over connection failures."""
         if all(is_error(error, reasons.awaiting_restore) for error in errors):
             return reasons.cluster_awaits_restore()
         for error in errors:
             if not is_outcome_ambiguous(error) and not isinstance(error, Unavailable):
                 return error
-        causes = (error.fields.get("detail", "no answer in time").rpartition(": ")[2] for error in errors)
+        causes = (error.fields.get("detail", "timed out").rpartition(": ")[2] for error in errors)
         details = "; ".join(dict.fromkeys(causes))
         return Unavailable(addresses=", ".join(self._seeds), seconds=f"{PROBE_TIMEOUT_S:g}", detail=details)
 
@@ -692,7 +738,7 @@ class Discovery:
         return await self._connections.call(address, rpc.Node.ListMembers(), PROBE_TIMEOUT_S)
 
     def update_members(self, member_list: node_pb2.MemberList) -> None:
-        """Store the members that a node has reported.
+        """Update the router with the member list that a node reported.
 
         Raises:
             WrongCluster: the node belongs to another cluster.
@@ -712,16 +758,18 @@ class Discovery:
         )
 
     async def _probe_blocked_nodes(self) -> None:
+        """Probe the nodes that the router is avoiding, at growing intervals, until none is left."""
         pause_s = MIN_PROBE_INTERVAL_S
         previously_blocked = frozenset[str]()
         while blocked := frozenset(self._router.list_blocked_nodes(time.monotonic())):
-            pause_s = (
-                min(pause_s * 1.5, MAX_PROBE_INTERVAL_S) if blocked == previously_blocked else MIN_PROBE_INTERVAL_S
-            )
+            if blocked == previously_blocked:
+                pause_s = min(pause_s * 1.5, MAX_PROBE_INTERVAL_S)
+            else:
+                pause_s = MIN_PROBE_INTERVAL_S
             previously_blocked = blocked
             await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
             await asyncio.gather(*map(self._probe_node, blocked))
-            # A node that does not answer may have been removed.
+            # An unreachable node may have been removed from the cluster.
             await self._discover_members(
                 self._choose_serving_address() if self._router.leader else self._list_known_addresses()
             )

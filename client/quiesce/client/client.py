@@ -1,4 +1,4 @@
-"""The asynchronous client of a cluster's nodes: its connections, and the list of databases."""
+"""`AsyncClient`, the entry point for applications. It connects to a cluster, and lists, creates and drops databases."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _DEFAULT_TIMEOUT_S = 10.0
 
 
 class AsyncClient:
-    """The client of one cluster. It finds the nodes and the leader, avoids nodes that do not serve, and retries safely.
+    """A client for one cluster. It discovers the nodes and the leader, avoids unavailable nodes, and retries safely.
 
     Create one client for your program, and call `database` to work with records and SQL. Many threads can share a
     Client, and many tasks of one event loop can share an AsyncClient. Both are context managers.
 
-    A write is applied exactly once, even if the client has to send it several times. If the client cannot find out
-    whether a write was applied, it raises OutcomeUnknown. Errors that mean that nothing was changed are a NotApplied.
+    A write is applied exactly once, even if the client has to send it several times. If the client cannot determine
+    whether a write was applied, it raises OutcomeUnknown. A NotApplied error guarantees that nothing was changed.
 
     Attributes:
         admin: manages the nodes of the cluster.
@@ -62,29 +62,29 @@ class AsyncClient:
     ) -> None:
         """Create a client. It connects on first use.
 
-        Each keyword argument can also be an option in the URL. If both are given, the argument is used.
+        Each keyword argument can also be set as an option in the URL. The argument takes precedence.
 
         Args:
             url: a connection URL, such as `quiesce://db1:7101,db2:7101/shop?ca=ca.crt&timeout=5`, or only addresses,
                 such as `"localhost"` or `["db1:7101", "db2:7101"]`. One node is enough, and the default port is 7101.
-                If there is a standby, give the addresses of both sites. The client chooses the primary.
-            ca: the file with the certificate of the cluster's authority, for TLS. Empty: no TLS. The default is
-                QUIESCE_CA, or else comes from the user's context with one of the addresses.
-            token: the token of a user, or a function that returns the current one. Empty: none. The default is
-                QUIESCE_TOKEN, or else comes from that context, unless it belongs to another authority than `ca`.
-            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
-            timeout: seconds or a timedelta for a call with all its attempts (default: 10 seconds).
-            attempt_timeout: the time after which the first attempt is given up and another node is asked; at most a
-                third of `timeout`. After a timeout, the next attempt gets more time.
-            name: the name of this client. The cluster stores it with the client's sessions.
-            follow_primary: move to a promoted standby at one of the addresses (default: True). Pass False in a program
-                that administers one particular cluster.
+                If you run a standby, specify the addresses of both sites, and the client chooses the primary.
+            ca: the path to the cluster's CA certificate, which enables TLS. An empty string disables TLS. Defaults to
+                QUIESCE_CA, or else to the CA of the saved context that contains one of the addresses.
+            token: a user's token, or a function that returns the current token. An empty string sends no token.
+                Defaults to QUIESCE_TOKEN, or else to the token of that context, unless its CA differs from `ca`.
+            insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the defaults above.
+            timeout: the time limit for a call, including retries, in seconds or as a timedelta (default: 10 seconds).
+            attempt_timeout: how long to wait for the first attempt before trying another node. It is capped at a
+                third of `timeout`, and grows each time an attempt times out.
+            name: a name for this client, which the cluster stores with the client's sessions.
+            follow_primary: switch to a standby at one of the addresses when it is promoted (default: True). Pass False
+                in a program that administers one particular cluster.
 
         Raises:
             InvalidRequest: the URL is malformed, or has an unknown option.
-            SecretWithoutTls: there is a token, but no TLS.
-            PlainTextRefused: an address may belong to another machine, and there is neither TLS nor `insecure`.
-            FileUnusable: the certificate, or the file with the contexts, cannot be read.
+            SecretWithoutTls: a token is set, but TLS is not enabled.
+            PlainTextRefused: an address may be remote, and neither TLS nor `insecure` is enabled.
+            FileUnusable: the CA certificate or the contexts file cannot be read.
         """
         parsed = parse_url(url)
         self._default_database = parsed.database
@@ -94,8 +94,10 @@ class AsyncClient:
             token=parsed.token if token is None else token,
             insecure=parsed.insecure if insecure is None else insecure,
         )
-        timeout = (parsed.timeout or _DEFAULT_TIMEOUT_S) if timeout is None else timeout
-        attempt_timeout = parsed.attempt_timeout if attempt_timeout is None else attempt_timeout
+        if timeout is None:
+            timeout = parsed.timeout or _DEFAULT_TIMEOUT_S
+        if attempt_timeout is None:
+            attempt_timeout = parsed.attempt_timeout
         name = name or parsed.name
         self._calls = CallDispatcher(
             parsed.addresses,
@@ -127,25 +129,25 @@ class AsyncClient:
 
     @property
     def credentials(self) -> Credentials:
-        """The arguments `ca`, `token` and `insecure` with their defaults, for other clients of the same cluster."""
+        """The effective `ca`, `token` and `insecure` arguments, for creating other clients of the same cluster."""
         return self._calls.connections.credentials.copy()
 
     @property
     def cluster_id(self) -> str | None:
-        """The id of the cluster, or None before the first call. It changes only if the client follows the primary."""
+        """The cluster id, or None before the first call. It changes only when the client switches to a new primary."""
         return self._calls.discovery.cluster_id
 
     def database(self, name: str | None = None) -> AsyncDatabase:
-        """Return the handle of a database. This sends no request, so AsyncClient needs no `await` for it.
+        """Return a handle to a database. No request is sent, so with AsyncClient you do not `await` this method.
 
         Args:
-            name: the name of the database (default: the database in the client's URL).
+            name: the database name (default: the database in the client's URL).
 
         Returns:
             The handle. If the database does not exist, its methods raise UnknownDatabase.
 
         Raises:
-            InvalidRequest: neither `name` nor the URL names a database.
+            InvalidRequest: neither `name` nor the URL specifies a database.
 
         Example:
             >>> client.database("shop")
@@ -153,7 +155,8 @@ class AsyncClient:
         """
         if name is None and not self._default_database:
             raise InvalidRequest(
-                detail="the client's URL names no database. Pass a name, or use a URL such as quiesce://db1/shop"
+                detail="the client's URL does not specify a database. Pass a database name, or use a URL such as "
+                "quiesce://db1/shop"
             )
         return AsyncDatabase(self.raw, self._default_database if name is None else name)
 
@@ -164,7 +167,7 @@ class AsyncClient:
             The description of each database, with its name, classes and indexes.
 
         Raises:
-            NoAnswer, NoLeader: too few nodes answer.
+            NoAnswer, NoLeader: too few nodes are reachable.
 
         Example:
             >>> [database.name for database in client.list_databases()]
@@ -176,15 +179,15 @@ class AsyncClient:
         """Create a database.
 
         Args:
-            name: the name of the database (default: the database in the client's URL).
-            exist_ok: if the database exists already, keep it and raise no error.
+            name: the database name (default: the database in the client's URL).
+            exist_ok: do not raise an error if the database already exists.
 
         Returns:
-            The handle of the database.
+            A handle to the database.
 
         Raises:
             DatabaseExists: the database exists, and `exist_ok` is false.
-            OutcomeUnknown: the answer was lost. With `exist_ok`, the call can be repeated safely.
+            OutcomeUnknown: the response was lost. With `exist_ok`, it is safe to retry the call.
 
         Example:
             >>> client.create_database("library", exist_ok=True)
@@ -199,18 +202,18 @@ class AsyncClient:
         return database
 
     async def drop_database(self, name: str) -> None:
-        """Remove a database with all its records and definitions.
+        """Drop a database, including its schema and all of its records.
 
         Args:
-            name: the name of the database.
+            name: the database name.
 
         Raises:
             UnknownDatabase: the database does not exist.
-            OutcomeUnknown: the answer was lost. The database may be removed some seconds later.
+            OutcomeUnknown: the response was lost. The database may still be dropped a few seconds later.
 
         Example:
             >>> scratch = client.create_database("scratch")
             >>> client.drop_database("scratch")
         """
-        arguments.check_text("name", name, "the name of a database")
+        arguments.check_text("name", name, "a database name")
         await self._calls.call_leader(rpc.Databases.Drop(name=name), may_move=True)

@@ -1,4 +1,8 @@
-"""Connections to daemons, and single calls to one address. A failed call raises a typed error."""
+"""The gRPC connection pool, which is the lowest layer of the node and coordinator clients.
+
+It sends a single request to a single address, and converts gRPC failures into Quiesce errors. Routing and retries are
+left to its callers.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +49,12 @@ CLUSTER_ID_KEY = "quiesce-cluster-id"
 
 
 class Connection:
-    """A channel to one daemon. The methods for records are bound in advance, because they are called most often."""
+    """A channel to one daemon. The `Records` methods are bound in advance, because they are called most often."""
 
     def __init__(self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher) -> None:
         self.channel = channel
         self.records: RecordsAsyncStub = records_pb2_grpc.RecordsStub(channel)
-        # These methods of `records` for many small requests.
+        # Batching versions of the methods that handle many small requests.
         self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
             "Any", BatchedMethod(self.records, "get", read_batcher)
         )
@@ -60,14 +64,14 @@ class Connection:
         self.write: UnaryUnaryMultiCallable[WriteRequest, WriteResponse] = cast(
             "Any", BatchedMethod(self.records, "write", write_batcher)
         )
-        # The method Records.Scan, but each answer stays a serialized ScanResponse.
+        # Records.Scan without deserialization: each response is the raw bytes of a ScanResponse.
         self.packed_scan: UnaryStreamMultiCallable[ScanRequest, bytes] = channel.unary_stream(
             "/quiesce.v1.Records/Scan", request_serializer=ScanRequest.SerializeToString
         )
 
 
 async def cancel_tasks(*tasks: asyncio.Task[Any] | None) -> None:
-    """Cancel the given background tasks, and wait for their end."""
+    """Cancel the given background tasks and wait for them to finish."""
     started = [task for task in tasks if task is not None]
     for task in started:
         task.cancel()
@@ -75,22 +79,22 @@ async def cancel_tasks(*tasks: asyncio.Task[Any] | None) -> None:
 
 
 def build_selector(call: RpcCall[Any]) -> Callable[[Connection], Any]:
-    """Return the argument `select_method` for a call."""
+    """Return a `select_method` function, which binds the call's gRPC method to a connection."""
     return lambda connection: call.method.bind(connection.channel)
 
 
 class ConnectionPool(ProcessLocal):
-    """The connections by address. Each is opened on first use.
+    """Keeps one connection per address, and opens it on first use.
 
-    A call raises the error of the daemon, or Unavailable or DeadlineExceeded.
+    A failed call raises the error that the daemon returned, or else Unavailable or DeadlineExceeded.
 
-    The pool disconnects when its event loop ends, and can then be used in another loop or in a forked child. gRPC stops
-    only when all its objects are freed (see `lifecycle`), so the traceback of an error must not refer to any of them.
+    The pool disconnects when its event loop shuts down, and can then be reused in another loop or in a forked child.
+    gRPC only shuts down once all of its objects are freed (see `lifecycle`), so tracebacks must not refer to them.
 
     Args:
-        credentials: what the connections trust, and what the calls present.
-        cluster_id: sent with every call, so that a node of another cluster at the same address refuses it.
-        connect_timeout_ms: as for `open_channel`.
+        credentials: the CA certificate to trust, and the token to send with each call.
+        cluster_id: sent with every call, so that a node of another cluster at the same address rejects it.
+        connect_timeout_ms: passed to `open_channel`.
     """
 
     def __init__(
@@ -104,10 +108,10 @@ class ConnectionPool(ProcessLocal):
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
         self._by_address: dict[str, Connection] = {}
-        # Also those from before a change of the trusted authorities, because some calls may still use them.
+        # Includes channels that were opened before the trusted CAs changed, because calls may still be using them.
         self._channels: list[grpc.aio.Channel] = []
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
-        # The loop to which the channels belong, and the generator that notices its end.
+        # The event loop that owns the channels, and the generator that detects its shutdown.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._loop_watcher: AsyncGenerator[None, None] | None = None
         self._disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
@@ -116,7 +120,7 @@ class ConnectionPool(ProcessLocal):
 
     @property
     def is_closed(self) -> bool:
-        """Whether calls are refused: for good, or while the loop ends, when no background work may start again."""
+        """Whether the pool rejects calls and new background work, because it is closed or is disconnecting."""
         return self._closed or self._disconnecting
 
     def check_usable(self) -> None:
@@ -126,30 +130,33 @@ class ConnectionPool(ProcessLocal):
         process.check_grpc_usable()
 
     def call_before_disconnect(self, callback: Callable[[], Awaitable[None]]) -> None:
-        """Register a function that ends background work in the current loop. The last one registered runs first."""
+        """Register a callback that stops background work in the current loop. Callbacks run in reverse order."""
         self._disconnect_callbacks.insert(0, callback)
 
     def set_cluster_id(self, cluster_id: str) -> None:
-        """Send further calls with this id. Waiting requests leave first, because a batch has only one id."""
+        """Use this cluster id from now on. Queued requests are flushed first, because a batch carries only one id."""
         self.read_batcher.flush()
         self._write_batcher.flush()
         self.cluster_id = cluster_id
 
     def get_connection(self, address: str) -> Connection:
-        """Return the connection to an address."""
+        """Return the connection to an address, opening it if necessary."""
         self.bind_to_loop()
-        if self._authorities and self._trusted_certificates != (certificates := self._authorities.load_certificates()):
-            # A channel keeps the authorities that it got at first, and could not connect to a renewed node again.
-            self._trusted_certificates = certificates
-            self._by_address = {}
+        if self._authorities:
+            certificates = self._authorities.load_certificates()
+            if certificates != self._trusted_certificates:
+                # A channel keeps the CAs that it was opened with, so it could not reconnect to a node whose
+                # certificate comes from a new CA.
+                self._trusted_certificates = certificates
+                self._by_address = {}
+
         connection = self._by_address.get(address)
         if connection is None:
             self._channels.append(
                 open_channel(address, self.credentials, self._authorities, connect_timeout_ms=self._connect_timeout_ms)
             )
-            connection = self._by_address[address] = Connection(
-                self._channels[-1], self.read_batcher, self._write_batcher
-            )
+            connection = Connection(self._channels[-1], self.read_batcher, self._write_batcher)
+            self._by_address[address] = connection
         return connection
 
     async def call(
@@ -167,7 +174,7 @@ class ConnectionPool(ProcessLocal):
         )
 
     def stream(self, address: str, call: RpcCall[ResponseT], idle_s: float) -> AsyncGenerator[ResponseT, None]:
-        """Read a stream from one daemon, without retries. Each response may take `idle_s`."""
+        """Read a stream from one daemon, without retries. Wait at most `idle_s` for each response."""
         return self.read_stream(
             address,
             build_selector(call),
@@ -189,7 +196,7 @@ class ConnectionPool(ProcessLocal):
         any_cluster: bool = False,
         metadata: Metadata = (),
     ) -> Response:
-        """Send a request and return the answer. With `any_cluster`, a node of another cluster may answer, too."""
+        """Send one request and return its response. `any_cluster` skips the node's check of the cluster id."""
         metadata += self._build_metadata(any_cluster=any_cluster)
         try:
             return await select_method(self.get_connection(address))(request, timeout=timeout_s, metadata=metadata)
@@ -209,9 +216,13 @@ class ConnectionPool(ProcessLocal):
         any_cluster: bool = False,
         metadata: Metadata = (),
     ) -> AsyncGenerator[Response, None]:
-        """Yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`."""
+        """Open a stream to one daemon and yield its responses. Closing the generator cancels the stream.
+
+        Wait at most `first_timeout_s` for the first response, and `idle_timeout_s` for each later one. Errors are
+        raised only after the stream is released, so that their tracebacks do not keep gRPC objects alive.
+        """
         metadata += self._build_metadata(any_cluster=any_cluster)
-        # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
+        # There is no overall deadline, because a stream may run as long as responses arrive and the caller may be slow.
         stream = select_method(self.get_connection(address))(request, metadata=metadata)
         self._streams.add(stream)
         timeout_s = first_timeout_s
@@ -226,7 +237,7 @@ class ConnectionPool(ProcessLocal):
                     error: BaseException = DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}")
                     break
                 except (grpc.aio.AioRpcError, asyncio.CancelledError) as failure:
-                    # A stream can break long before its limit. So the message names the time spent on this answer.
+                    # A stream can break long before the timeout, so report the time actually spent waiting.
                     waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
                     error = self._translate_failure(failure, address, operation, waited_s)
                     break
@@ -235,6 +246,7 @@ class ConnectionPool(ProcessLocal):
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
         finally:
+            # A forked child must not touch the gRPC objects of its parent.
             if not process.is_grpc_inherited():
                 stream.cancel()
                 self._streams.discard(stream)
@@ -242,11 +254,14 @@ class ConnectionPool(ProcessLocal):
         raise error
 
     def _translate_failure(self, failure: BaseException, address: str, operation: str, seconds: float) -> BaseException:
-        """Return the error for the caller. Raise it outside the `except` block, so that it refers to no gRPC object."""
+        """Convert a failure into the exception that the caller should see.
+
+        Raise the result outside the `except` block, so that it holds no reference to a gRPC object.
+        """
         if isinstance(failure, grpc.aio.AioRpcError):
             return _to_typed_error(failure, address, operation, seconds, self.credentials)
         if isinstance(failure, asyncio.CancelledError | grpc.aio.UsageError) and self.is_closed:
-            # Closing a channel cancels its calls, and refuses those that waited for a batch.
+            # Closing a channel cancels its running calls, and rejects the calls that were queued for a batch.
             task = asyncio.current_task()
             if task is not None and not task.cancelling():
                 return ClientClosed()
@@ -269,7 +284,9 @@ class ConnectionPool(ProcessLocal):
         await self._disconnect()
 
     def bind_to_loop(self) -> None:
-        """Arrange to disconnect when the running loop ends. Call this before starting a background task.
+        """Bind the pool to the running loop, so that it disconnects when the loop shuts down.
+
+        Call this before starting a background task.
 
         Raises:
             ClientClosed, UnsafeFork: no call can be made.
@@ -278,16 +295,18 @@ class ConnectionPool(ProcessLocal):
         self.check_usable()
         loop = asyncio.get_running_loop()
         if self._loop is not None:
-            # gRPC would send the request in the other loop, and then fail to deliver the answer in this one.
+            # gRPC would send the request in the other loop, and then fail to deliver the response in this one.
             if self._loop is not loop:
                 raise InvalidRequest(
-                    detail="this asynchronous client is connected in another event loop. Create one client for each "
-                    "loop, or use a blocking client, which all threads can share"
+                    detail="this asynchronous client is already in use in another event loop. Create one client per "
+                    "loop, or use a blocking client, which can be shared between threads"
                 )
             return
+
         self._loop = loop
         process.add_user(self)
-        # asyncio has no callback for the end of a loop, but it closes all asynchronous generators that have started.
+        # asyncio has no shutdown callback, but it does close every asynchronous generator that has started. So run a
+        # generator up to its `yield`, and disconnect when it is closed.
         self._loop_watcher = self._wait_for_loop_end()
         with contextlib.suppress(StopIteration):
             self._loop_watcher.asend(None).send(None)
@@ -300,11 +319,13 @@ class ConnectionPool(ProcessLocal):
             await self._disconnect()
 
     async def _disconnect(self) -> None:
+        """Stop background work, close all channels, and unbind the pool from its event loop."""
         if process.is_grpc_inherited():
             return
         self._disconnecting = True
         for callback in self._disconnect_callbacks:
             await callback()
+
         self._by_address = {}
         await asyncio.gather(*(channel.close() for channel in self._channels))
         if self._channels:
@@ -313,8 +334,9 @@ class ConnectionPool(ProcessLocal):
         self._streams.clear()
         self.read_batcher = Batcher()
         self._write_batcher = Batcher()
+
         if self._loop_watcher is not None:
-            # Let the generator end, so that the loop has nothing left to close.
+            # The watcher is an async generator that detects loop shutdown. Finish it, so the loop need not close it.
             await anext(self._loop_watcher, None)
         self._loop = None
         self._disconnecting = False
@@ -325,11 +347,11 @@ class ConnectionPool(ProcessLocal):
         return bool(self._streams)
 
     def has_running_calls(self) -> bool:
-        """Return False: only the owner of the loop can tell the application's calls from background work."""
+        """Return False, because only the loop's owner can distinguish application calls from background work."""
         return False
 
     def release(self) -> None:
-        """Disconnect if the application has paused the loop without ending it, as `run_until_complete` does."""
+        """Disconnect if the application's loop is stopped but not closed, as it is after `run_until_complete`."""
         loop = self._loop
         if loop is None or isinstance(loop, ClientLoop) or loop.is_running() or loop.is_closed():
             return
@@ -339,66 +361,67 @@ class ConnectionPool(ProcessLocal):
             loop.run_until_complete(self._disconnect())
 
 
-# The beginning of gRPC's message if it could not connect, so that the request was never sent. gRPC has no status code
-# for this: UNAVAILABLE also ends calls that were sent. The state of the channel does not help either, because it can
-# change between the failure and the look at it. If gRPC ever changes the text, such calls count as sent, which is safe.
+# The prefix of gRPC's message when it could not connect, which means that the request was never sent. There is no
+# status code for this, because calls that were sent can also fail with UNAVAILABLE. The channel state does not help
+# either, because it may change before it is read. If gRPC ever changes this text, such calls count as sent, which is
+# safe.
 _NOT_CONNECTED = "failed to connect to all addresses"
 
 
 def _to_typed_error(
     rpc_error: grpc.RpcError, address: str, operation: str, seconds: float, credentials: Credentials
 ) -> QuiesceError:
+    """Convert a gRPC error into a Quiesce error, and mark it as `never_sent` if the connection attempt failed."""
     error = from_rpc_error(rpc_error, addresses=address, seconds=seconds, operation=operation)
     detail = error.fields.get("detail", "")
     if isinstance(error, Unavailable) and detail.startswith(_NOT_CONNECTED):
-        error = Unavailable(
-            **{**error.fields, "detail": f"{_NOT_CONNECTED}: {_describe_connect_failure(detail, credentials)}"}
-        )
+        cause = _describe_connect_failure(detail, credentials)
+        error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {cause}"})
         error.never_sent = True
     return error
 
 
 def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
-    """Return the useful part of gRPC's long message."""
+    """Reduce gRPC's verbose connection error to a short explanation of the cause."""
     if "certificate has expired" in detail:
-        # OpenSSL uses these words for every link of the chain.
-        ends_s = read_authority_ends(Path(credentials["ca"] or ""))
-        if not ends_s or min(ends_s) > time.time():
-            return "its certificate has expired"
-        if max(ends_s) > time.time():
-            return f"its certificate has expired, or the old authority in {credentials['ca']} has issued it"
-        return f"the certificate authority in {credentials['ca']} has expired. Replace it: `quiesce certs rotate`"
+        # OpenSSL reports the same message for every certificate in the chain, so check whether it is the CA.
+        ca_expiries_s = read_authority_ends(Path(credentials["ca"] or ""))
+        if not ca_expiries_s or min(ca_expiries_s) > time.time():
+            return "the server's certificate has expired"
+        if max(ca_expiries_s) > time.time():
+            return f"the server's certificate has expired, or was issued by the old authority in {credentials['ca']}"
+        return f"the certificate authority in {credentials['ca']} has expired. Replace it with `quiesce certs rotate`"
     if "CERTIFICATE_VERIFY_FAILED" in detail:
-        return "its certificate is not from the trusted authority"
+        return "the server's certificate was not issued by the trusted authority"
     if "WRONG_VERSION_NUMBER" in detail:
-        return "it does not use TLS"
+        return "the server does not use TLS"
     if detail.endswith("Socket closed") and not credentials["ca"]:
         return (
-            "Socket closed. If the cluster uses TLS, set QUIESCE_CA, `ca=` in a program, or `certificates` for a daemon"
+            "Socket closed. If the cluster uses TLS, set QUIESCE_CA, pass `ca=` to the Python client, or set "
+            "`certificates` in the daemon's configuration"
         )
     return detail.rpartition(": ")[2]
 
 
-_ADDRESSES_HINT = "texts with host and port, such as 127.0.0.1:7101"
+_ADDRESSES_HINT = "host:port strings, such as 127.0.0.1:7101"
 
 
 def split_addresses(addresses: str | Sequence[str]) -> list[str]:
-    """Return the addresses in a list or in a text with commas, without duplicates.
+    """Validate the addresses in a list or a comma-separated string, and return them without duplicates.
 
     Raises:
         InvalidRequest: there is no address, or one is not `host:port`.
     """
-    raw_addresses = (
-        addresses.split(",")
-        if isinstance(addresses, str)
-        else arguments.check_list("addresses", addresses, _ADDRESSES_HINT)
-    )
+    if isinstance(addresses, str):
+        addresses = addresses.split(",")
+    raw_addresses = arguments.check_list("addresses", addresses, _ADDRESSES_HINT)
     for address in raw_addresses:
         if not isinstance(address, str):
             raise arguments.build_argument_error("addresses", f"a list of {_ADDRESSES_HINT}", address)
+
     stripped_addresses = [address.strip() for address in raw_addresses if address.strip()]
     if not stripped_addresses:
-        raise InvalidRequest(detail="the address is missing; an example is 127.0.0.1:7101")
+        raise InvalidRequest(detail="the address is missing. Specify a host and port, such as 127.0.0.1:7101")
     for address in stripped_addresses:
         try:
             host, port = split_address(address)
@@ -406,5 +429,5 @@ def split_addresses(addresses: str | Sequence[str]) -> list[str]:
             host = ""
             port = 0
         if not port or "/" in host:
-            raise arguments.build_argument_error("addresses", "host and port, such as 127.0.0.1:7101", address)
+            raise arguments.build_argument_error("addresses", "a host and port, such as 127.0.0.1:7101", address)
     return list(dict.fromkeys(stripped_addresses))

@@ -1,9 +1,9 @@
-"""The handle of one database: its records, SQL, transactions and schema."""
+"""`AsyncDatabase`, the public API for the records, SQL, transactions and schema of one database."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce.client import schema
@@ -31,15 +31,17 @@ Result = TypeVar("Result")
 
 
 class AsyncDatabase:
-    """The handle of one database, for its records, SQL, transactions and schema.
+    """A handle to one database, for working with its records, SQL, transactions and schema.
 
-    Get it from `client.database(name)` or `client.create_database(name)`. A handle holds only its client and the name,
-    so it is cheap, can be shared like the client, and needs no closing. AsyncDatabase has the methods of Database:
-    use `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
+    Get a handle from `client.database(name)` or `client.create_database(name)`. Handles are cheap, can be shared in the
+    same way as their client, and do not need to be closed. AsyncDatabase has the same methods as Database: use
+    `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
 
-    Every method can raise UnknownDatabase, InvalidRequest for a wrong argument, and NoAnswer or NoLeader if too few
-    nodes answer. All errors that mean that nothing was changed are a NotApplied. After a write has raised
-    OutcomeUnknown, each read without `stale` first waits for its outcome, and raises EarlierWriteOpen on a timeout.
+    Every method can raise UnknownDatabase, InvalidRequest for an invalid argument, and NoAnswer or NoLeader if too few
+    nodes are reachable. A NotApplied error guarantees that nothing was changed.
+
+    After a write raises OutcomeUnknown, reads without `stale` first wait until that write has either been applied or
+    can no longer be applied. If this wait times out, they raise EarlierWriteOpen.
 
     Example:
         >>> shop = client.database("shop")
@@ -69,16 +71,16 @@ class AsyncDatabase:
 
         Args:
             ids: a list of at most 10,000 record ids, each a RID or a string such as "#6:0".
-            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
-            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: with `stale`, the minimum log index that the result must reflect, such as a write's `log_index`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
-            A dict of the records by their ids. Records that do not exist are left out.
+            A dict that maps each id to its record. Records that do not exist are omitted.
 
         Raises:
-            ReadTooLarge: the records do not fit into one answer. Read fewer at a time.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            ReadTooLarge: the records do not fit into one response. Read fewer records at a time.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> [person["name"] for person in shop.get([ada.rid, grace.rid]).values()]
@@ -95,16 +97,16 @@ class AsyncDatabase:
 
         Args:
             rid: a RID, or a string such as "#6:0".
-            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
-            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: with `stale`, the minimum log index that the result must reflect, such as a write's `log_index`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The record, or None if it does not exist.
 
         Raises:
             InvalidRequest: `rid` is not a record id.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> shop.get_one(ada.rid)["born"]
@@ -124,23 +126,23 @@ class AsyncDatabase:
         min_index: int = 0,
         timeout: Duration | None = None,
     ) -> LookupResult:
-        """Find records by the keys of an index.
+        """Look up records by index key.
 
         Args:
-            index_name: the name of the index.
+            index_name: the index name.
             keys: each key is a sequence with one value for each field of the index, as in `[["Ada"], ["Grace"]]`.
-            limit: the maximum number of records for each key; 0: the server's limit.
-            stale: accept the current state of any serving node, which may lack the latest writes.
-            min_index: as in `get`.
-            timeout: seconds or a timedelta for this call (default: the client's timeout).
+            limit: the maximum number of records for each key (default: the server's limit).
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: see `get`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The records found for each key, in the order of the keys.
 
         Raises:
             UnknownIndex: the index does not exist.
-            NotApplied: a key does not fit its fields.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            NotApplied: a key does not match the fields of the index.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> [matches] = shop.lookup("Person.name", [["Ada"]])
@@ -150,7 +152,7 @@ class AsyncDatabase:
         request = arguments.build_message(
             records_pb2.LookupRequest,
             database=self.name,
-            index_name=arguments.check_text("index_name", index_name, "the name of an index"),
+            index_name=arguments.check_text("index_name", index_name, "an index name"),
             keys=[
                 encode_key(arguments.check_index_key(f"keys[{index}]", key))
                 for index, key in enumerate(arguments.check_list("keys", keys, 'keys, such as [["Ada"]]'))
@@ -164,7 +166,7 @@ class AsyncDatabase:
             "the lookup", Idempotency.READ_ONLY, self._raw.resolve_timeout(timeout)
         )
         if not stale:
-            await self._raw.writes.wait_until_settled(attempts)
+            await self._raw.writes.wait_for_abandoned_writes(attempts)
         response = await self._raw.calls.call_with_retries(lambda node: node.lookup, request, attempts)
         return LookupResult.from_proto(response)
 
@@ -180,27 +182,27 @@ class AsyncDatabase:
         resume: bool = False,
         timeout: Duration | None = None,
     ) -> AsyncScan:
-        """Read the records of a class with its subclasses, of a record cluster, or of the whole database, one by one.
+        """Iterate over the records of a class and its subclasses, of a record cluster, or of the whole database.
 
-        The records are ordered by their ids, and all are as of one log index: `log_index` of the returned iterator.
+        The records are ordered by id. They all reflect one log index, which is the iterator's `log_index`.
 
         Args:
-            class_name: the name of a class. Without it and `cluster`, the scan covers the whole database.
+            class_name: the class to scan. If neither this nor `cluster` is set, the whole database is scanned.
             cluster: the id of a record cluster.
-            stale: accept the current state of any serving node, which may lack the latest writes.
-            min_index: as in `get`.
-            after: continue after this record.
-            limit: the maximum number of records; 0: no limit.
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: see `get`.
+            after: start after the record with this id.
+            limit: the maximum number of records (default: no limit).
             resume: if the node fails during the scan, continue on another node, which may return a later state.
-                Without this, a scan that breaks after its first records raises NoAnswer.
-            timeout: the time to wait for each part of the answer (default: the client's timeout).
+                Without this option, a failure after the first records raises NoAnswer.
+            timeout: how long to wait for each batch of records (default: the client's timeout).
 
         Returns:
-            An iterator of records. It fetches them in batches, so the scan may be larger than your memory.
+            An iterator of records. It fetches them in batches, so the result does not need to fit into memory.
 
         Raises:
-            UnknownClass: there is no such class. The iteration raises this error.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            UnknownClass: there is no such class. This is raised during iteration.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> [person["name"] for person in shop.scan(class_name="Person")]
@@ -226,21 +228,21 @@ class AsyncDatabase:
         *,
         timeout: Duration | None = None,
     ) -> WriteResult:
-        """Apply operations such as `create`, `create_edge`, `update` and `delete` as one transaction: all or none.
+        """Atomically apply a list of operations, such as `create`, `create_edge`, `update` and `delete`.
 
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
 
         Args:
-            operations: 10,000 at most, for example `[create({"name": "Ada"}, class_name="Person")]`.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            operations: at most 10,000 operations, for example `[create({"name": "Ada"}, class_name="Person")]`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
-            The id and the version of each operation's record, in order, and the log index of the write as `log_index`.
+            A list with the record id and version for each operation. Its `log_index` is the log index of the write.
 
         Raises:
             StaleVersion, DuplicateKey, ConstraintViolated, UnknownRecord, ...: nothing was applied.
-            OutcomeUnknown: it may or may not have been applied.
+            OutcomeUnknown: the write may or may not have been applied.
 
         Example:
             >>> alan, _ = shop.write([create({"name": "Alan"}, class_name="Person"), delete(grace.rid)])
@@ -250,26 +252,26 @@ class AsyncDatabase:
         return await self._raw.write(self.name, operations, timeout_s=self._raw.resolve_timeout(timeout))
 
     async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
-        """Change a record with a function, without losing the changes of other clients.
+        """Update a record by applying a function to it, without overwriting concurrent changes.
 
-        The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
-        record in the meantime, the client reads it again, and calls the function again. So the function must not have
-        effects of its own. Nothing is written if it returns None or leaves the fields as they are. As with `update`,
-        a vertex keeps its edges, and an edge keeps its ends.
+        The function receives the record's fields as a dict, and returns the complete set of new fields. If another
+        client changes the record in the meantime, the record is read again and the function is called again, so it must
+        not have side effects. Nothing is written if it returns None or unchanged fields. As with `update`, a vertex
+        keeps its edges, and an edge keeps its endpoints.
 
         Args:
-            rid: the record.
+            rid: the record id.
             function: for example `lambda person: {**person, "born": 1815}`.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The record after the change.
 
         Raises:
             UnknownRecord: the record does not exist, or was deleted in the meantime.
-            StaleVersion: other clients have changed the record again and again, until the timeout.
-            NotApplied: nothing was written, for one of these or other reasons.
-            OutcomeUnknown: the change may or may not have been applied. It was not applied twice.
+            StaleVersion: other clients kept changing the record until the timeout expired.
+            NotApplied: nothing was written. This includes the errors above.
+            OutcomeUnknown: the change may or may not have been applied. It is never applied twice.
 
         Example:
             >>> shop.change(ada.rid, lambda person: {**person, "born": 1816})["born"]
@@ -277,31 +279,33 @@ class AsyncDatabase:
         """
         change = RecordChange(self, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
-            await change.write_if_unchanged(change.function(await change.read_document()))
+            document = await change.read_document()
+            await change.write_if_unchanged(change.function(document))
         return change.record
 
     def watch(
         self, *, after: WatchToken | str | None = None, progress: bool = False
     ) -> AsyncGenerator[WatchEvent, None]:
-        """Yield the committed transactions of a database: in order, each once, and none is left out.
+        """Yield the database's committed transactions in order, without gaps or duplicates.
 
-        The change log must be on. If a node fails, the watch continues on another one. To follow a database from a
-        known state, scan it, and pass `watch_token` of the scan as `after`. Repeat both if an event has `rescan`.
+        The change log must be enabled. If a node fails, the watch continues on another node. To follow a database from
+        a known state, scan it and pass the scan's `watch_token` as `after`. Repeat both steps if an event has `rescan`
+        set.
 
         Args:
-            after: the `token` of an event, or its text. The default is the moment at which the iteration begins.
-            progress: also yield an event at the start, and about each second without changes. Store its token, so that
-                the token of a quiet database does not become too old.
+            after: the `token` of an event, or its string form. By default, the watch starts when the iteration starts.
+            progress: also yield an event at the start, and about once per second while there are no changes. Save its
+                token, so that your position does not expire while the database is idle.
 
         Yields:
             One event for each transaction or schema change. The iteration waits for the next event.
 
         Raises:
-            ChangeLogOff: no policy has turned the change log on.
+            ChangeLogOff: no policy has enabled the change log.
             ChangesTrimmed: the changes after the token are no longer in the change log.
             ClusterReplaced: a standby was promoted. Scan again, because the token is not valid on the new primary.
             WrongCluster: the token is from another cluster, for example from before a restore.
-            UnknownDatabase: no database has the name, and all its changes were yielded.
+            UnknownDatabase: the database does not exist. If it was dropped, all of its changes are yielded first.
 
         Example:
             >>> token = next(shop.watch(progress=True)).token
@@ -325,28 +329,28 @@ class AsyncDatabase:
     ) -> AsyncGenerator[Row, None]:
         """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows.
 
-        All rows come from one consistent state. The query runs in this process while you iterate, so the iteration
-        raises most errors. With AsyncDatabase, use `async for`, without `await`.
+        All rows come from one consistent state. The query runs in this process while you iterate, so most errors are
+        raised during iteration. With AsyncDatabase, use `async for`, without `await`.
 
         Args:
-            statement: the text of the query. `SELECT FROM Person` returns whole records.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
-            timeout: seconds or a timedelta for the whole query, including the time that you spend between rows. It is
-                checked whenever the query needs the cluster. By default a query may take any time, and each of its
-                requests has the client's timeout.
-            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
-            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
+            statement: the SQL query. `SELECT FROM Person` returns whole records.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
+            timeout: the time limit for the whole query, in seconds or as a timedelta, including the time that you
+                spend between rows. It is checked whenever the query contacts the cluster. By default there is no
+                overall limit, and the client's timeout applies to each request.
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: with `stale`, the minimum log index that the result must reflect, such as a write's `log_index`.
 
         Returns:
             An iterator of rows, which are dicts. Use `list(rows)` for all rows, or `next(rows, None)` for the first.
 
         Raises:
-            InvalidStatement: the text is not valid SQL.
-            UnknownClass: the query names a class that does not exist.
-            DeadlineExceeded: `timeout` has expired. It is a NoAnswer if no node has answered, or a StatementTimeout.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
-            NotApplied: the parameters do not fit, or the node failed after the first row. If a node fails earlier,
-                the client repeats the query on another node.
+            InvalidStatement: the statement is not valid SQL.
+            UnknownClass: the query references a class that does not exist.
+            DeadlineExceeded: the timeout expired. This is a NoAnswer if no node responded, or else a StatementTimeout.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
+            NotApplied: the parameters do not match the statement, or the node failed after the first row. If a node
+                fails earlier, the client retries the query on another node.
 
         Example:
             >>> [row["name"] for row in shop.query("SELECT FROM Person WHERE born < ?", [1900])]
@@ -354,18 +358,18 @@ class AsyncDatabase:
             >>> next(shop.query("SELECT born FROM Person WHERE name = :name", {"name": "Grace"}, timeout=30))["born"]
             1906
         """
-        # The SQL engine takes long to import.
+        # Deferred, because the SQL engine is slow to import.
         from quiesce.client.sql.statements import StatementThread, execute_query, split_parameters
         from quiesce.sql.public_results import convert_rows
 
         values, named = split_parameters(parameters)
         options = StatementOptions.start(timeout, stale=stale, min_index=min_index)
         thread = StatementThread()
-        async with contextlib.aclosing(
-            thread.stream_rows(
-                lambda: convert_rows(execute_query(self._raw, thread, self.name, statement, values, named, options))
-            )
-        ) as rows:
+
+        def start_query() -> Generator[Row]:
+            return convert_rows(execute_query(self._raw, thread, self.name, statement, values, named, options))
+
+        async with contextlib.aclosing(thread.stream_rows(start_query)) as rows:
             async for row in rows:
                 yield row
 
@@ -379,14 +383,14 @@ class AsyncDatabase:
         """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
 
         The change is committed when the call returns. A large UPDATE or DELETE is applied in several batches, so use a
-        transaction if it must be atomic. A text that begins with BEGIN or LET is a script of several statements.
+        transaction if it must be atomic. A string that starts with BEGIN or LET is run as a multi-statement script.
 
         Args:
-            statement: the text of the statement.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
-            timeout: seconds or a timedelta for the whole statement. It is checked whenever the statement needs the
-                cluster, but does not end an index build that makes progress. By default a statement may take any time,
-                and each of its requests has the client's timeout.
+            statement: the SQL statement.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
+            timeout: the time limit for the whole statement, in seconds or as a timedelta. It is checked whenever the
+                statement contacts the cluster, but does not interrupt an index build that is making progress. By
+                default there is no overall limit, and the client's timeout applies to each request.
 
         Returns:
             The number of changed records as `count`, the new records as `records`, and the rows of RETURN as `rows`.
@@ -412,15 +416,16 @@ class AsyncDatabase:
         )
 
     def transaction(self) -> AsyncTransaction:
-        """Return a transaction for a `with` block. The end of the block commits, and an exception rolls back.
+        """Return a transaction for a `with` block. It commits when the block exits, or rolls back on an exception.
 
-        A block cannot be retried. If other clients may change the same records, use `run_transaction`.
+        A `with` block cannot retry after a conflict. Use `run_transaction` if others may change the same records.
 
         Returns:
             The transaction. It begins when the block is entered. With AsyncDatabase, use `async with`.
 
         Raises:
-            StaleVersion, UnknownRecord: at the commit, if another client has changed or deleted a changed record.
+            StaleVersion, UnknownRecord: raised on commit if another client changed or deleted a record that the
+                transaction modifies.
 
         Example:
             >>> with shop.transaction() as tx:
@@ -434,15 +439,15 @@ class AsyncDatabase:
     async def run_transaction(
         self, function: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration | None = None
     ) -> Result:
-        """Call a function in a transaction, commit, and start again if the transaction conflicts with another one.
+        """Call a function in a transaction and commit it, retrying if it conflicts with another transaction.
 
-        The function may run several times, so it should have no effects outside the transaction. It is run again if
-        another client has changed its records before the commit, or if the transaction's node has failed. Any other
-        exception rolls back and propagates, including StaleVersion for an `expected_version` that is already outdated.
+        The function may run several times, so it should have no side effects outside the transaction. It is retried if
+        another client changes its records before the commit, or if the transaction's node fails. Any other exception
+        rolls back and propagates, including StaleVersion for an `expected_version` that is already outdated.
 
         Args:
             function: takes the transaction as its only argument. With AsyncDatabase, it is an `async def` function.
-            timeout: seconds or a timedelta after which no new attempt starts (default: the client's timeout).
+            timeout: how long to keep retrying, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The result of the function. Temporary ids of new records are replaced by their final ids, also inside
@@ -450,7 +455,7 @@ class AsyncDatabase:
             objects stay temporary, so build such objects after this call.
 
         Raises:
-            StaleVersion, UnknownRecord, TransactionAborted: the conflicts lasted until the timeout.
+            StaleVersion, UnknownRecord, TransactionAborted: the transaction kept conflicting until the timeout expired.
             DuplicateKey, ConstraintViolated: the commit was refused, and nothing was changed.
             OutcomeUnknown: the commit may or may not have been applied. It is never applied twice.
 
@@ -473,7 +478,7 @@ class AsyncDatabase:
         """Read the schema of the database.
 
         Returns:
-            Its classes and indexes by name, with the numbers of records.
+            The database's classes and indexes by name, with record counts.
 
         Raises:
             UnknownDatabase: the database does not exist.
@@ -493,24 +498,23 @@ class AsyncDatabase:
         abstract: bool = False,
         properties: Mapping[str, str] | None = None,
     ) -> None:
-        """Create a class. If the class exists with this definition, nothing changes.
+        """Create a class. Does nothing if the class already exists with the same definition.
 
         Args:
             name: the name of the new class.
-            extends: the super-class, or a list of them. "V" is the class of vertices, and "E" that of edges.
-            abstract: the class has no records of its own.
+            extends: the superclass, or a list of superclasses. Use "V" for a vertex class, and "E" for an edge class.
+            abstract: if true, the class cannot have records of its own.
             properties: the types of its properties, such as `{"name": "STRING"}`. Records may have other fields too.
 
         Raises:
-            InvalidSchemaChange: there is a different class with this name, or a super-class or type does not exist.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            InvalidSchemaChange: the class exists with a different definition, or a superclass or type does not exist.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> shop.create_class("Product", properties={"name": "STRING", "price": "DECIMAL"})
         """
-        await self._raw.ensure_schema_change(
-            self.name, schema.build_class_change(name, extends, abstract=abstract, properties=properties or {}), None
-        )
+        change = schema.build_class_change(name, extends, abstract=abstract, properties=properties or {})
+        await self._raw.ensure_schema_change(self.name, change, timeout_s=None)
 
     async def create_property(
         self,
@@ -522,20 +526,20 @@ class AsyncDatabase:
         mandatory: bool = False,
         not_null: bool = False,
     ) -> None:
-        """Declare a property of a class. If the class has this property already, nothing changes.
+        """Declare a property of a class. Does nothing if the property already exists with the same definition.
 
         Args:
             class_name: the class.
-            name: the name of the property.
-            type: OrientDB's name of the type, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
-            linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP leads to.
+            name: the property name.
+            type: the OrientDB type name, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
+            linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP points to.
             mandatory: records must have the field. Existing records are not checked.
             not_null: the field must not be null.
 
         Raises:
             UnknownClass: there is no such class.
-            InvalidSchemaChange: the class has a different property with this name, or the type does not exist.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            InvalidSchemaChange: the property exists with a different definition, or the type does not exist.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> shop.create_property("Person", "email", "STRING", not_null=True)
@@ -543,7 +547,7 @@ class AsyncDatabase:
         change = schema.build_property_change(
             class_name, name, type, linked_class=linked_class, mandatory=mandatory, not_null=not_null
         )
-        await self._raw.ensure_schema_change(self.name, change, None)
+        await self._raw.ensure_schema_change(self.name, change, timeout_s=None)
 
     async def create_index(
         self,
@@ -554,23 +558,24 @@ class AsyncDatabase:
         name: str = "",
         timeout: Duration | None = None,
     ) -> str:
-        """Create an index on fields of a class and its sub-classes. If this index exists already, nothing changes.
+        """Create an index on fields of a class and its subclasses. Does nothing if the same index already exists.
 
         Args:
             class_name: the class.
             fields: the names of the fields.
-            unique: two records must not have the same key.
-            name: the name of the index (default: class and fields, such as `Person.name`).
-            timeout: seconds or a timedelta for the change, and then for any progress while the index is built.
+            unique: if true, the index rejects duplicate keys.
+            name: the index name (default: derived from the class and fields, such as `Person.name`).
+            timeout: the time limit for the schema change, in seconds or as a timedelta. It also limits how long the
+                index build may go without making progress.
 
         Returns:
             The name of the index, for `lookup`.
 
         Raises:
             UnknownClass: there is no such class.
-            DuplicateKey: the index would be unique, but two records have the same key.
-            InvalidSchemaChange: there is a different index with this name.
-            OutcomeUnknown: the answer was lost, or the index is still being built. The call can be repeated safely.
+            DuplicateKey: `unique` is set, but two existing records have the same key.
+            InvalidSchemaChange: an index with this name exists, but has a different definition.
+            OutcomeUnknown: the response was lost, or the index is still being built. It is safe to retry the call.
 
         Example:
             >>> shop.create_class("Product", properties={"sku": "STRING"})
@@ -582,23 +587,23 @@ class AsyncDatabase:
         return change.create_index.name
 
     async def drop_class(self, name: str, *, unsafe: bool = False) -> None:
-        """Remove a class with all its records and indexes. Links to these records remain.
+        """Drop a class, including its records and indexes. Links to these records are not removed.
 
         Args:
-            name: the name of the class.
-            unsafe: also drop a class that contains vertices or edges. This can leave edges with one end.
+            name: the class name.
+            unsafe: drop the class even if it contains vertices or edges. This can leave dangling edges.
 
         Raises:
             UnknownClass: there is no such class.
-            InvalidSchemaChange: the class has sub-classes.
+            InvalidSchemaChange: the class has subclasses.
             UnfitValue: the class contains vertices or edges. Delete them first.
-            OutcomeUnknown: the answer was lost. The class may be removed some seconds later.
+            OutcomeUnknown: the response was lost. The class may still be dropped a few seconds later.
 
         Example:
             >>> shop.create_class("Draft")
             >>> shop.drop_class("Draft")
         """
-        name = arguments.check_text("name", name, "the name of a class")
+        name = arguments.check_text("name", name, "a class name")
         if not unsafe:
             current = Schema(await self._raw.get_definition(self.name))
             remedy = "delete them first, or pass `unsafe=True`"
@@ -606,17 +611,17 @@ class AsyncDatabase:
         await self._raw.alter_schema(self.name, [SchemaChange(drop_class=name)])
 
     async def drop_index(self, name: str) -> None:
-        """Remove an index. The records stay.
+        """Drop an index. The indexed records are not affected.
 
         Args:
-            name: the name of the index.
+            name: the index name.
 
         Raises:
             InvalidSchemaChange: there is no such index.
-            OutcomeUnknown: the answer was lost. The index may be removed some seconds later.
+            OutcomeUnknown: the response was lost. The index may still be dropped a few seconds later.
 
         Example:
             >>> shop.drop_index("Person.name")
         """
-        name = arguments.check_text("name", name, "the name of an index")
+        name = arguments.check_text("name", name, "an index name")
         await self._raw.alter_schema(self.name, [SchemaChange(drop_index=name)])

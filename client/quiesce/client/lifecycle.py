@@ -22,18 +22,18 @@ from typing import NoReturn, Protocol
 
 from quiesce.errors import UnsafeFork
 
-# How long a fork waits for the calls of other threads.
+# How long a fork waits for calls in other threads to finish.
 _CALL_WAIT_S = 1.0
-# How long it then waits for the threads of gRPC's core. They need milliseconds, but much longer on an overloaded host.
+# How long it then waits for gRPC's native threads to exit. This takes milliseconds, unless the host is overloaded.
 _SHUTDOWN_WAIT_S = 5.0
-# They never end if another library has a channel. After one timeout, later forks therefore wait only briefly.
+# The native threads never exit if another library holds a channel, so after one timeout, later forks wait only briefly.
 _REPEATED_SHUTDOWN_WAIT_S = 0.2
 _POLL_INTERVAL_S = 0.002
 _CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard"))
 
 
 class ProcessLocal:
-    """A part of a client that cannot be sent to another process."""
+    """The base class of client objects that cannot be pickled, because they are only valid in their own process."""
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -43,26 +43,26 @@ class ProcessLocal:
 
 
 class GrpcUser(Protocol):
-    """Something that keeps gRPC running: a connection pool, or the thread of a blocking client."""
+    """An object that keeps gRPC running: a connection pool, or the loop thread of a blocking client."""
 
     def prevents_fork(self) -> bool:
-        """Return whether it is in use for an unknown time, as by an open stream."""
+        """Return whether the object may stay busy indefinitely, for example because a stream is open."""
 
     def has_running_calls(self) -> bool:
-        """Return whether it is in use by calls that will probably end soon."""
+        """Return whether the object has calls in flight that will probably finish soon."""
 
     def release(self) -> None:
-        """Stop using gRPC, if the current thread can bring that about."""
+        """Stop using gRPC, if that is possible from the current thread."""
 
 
 class ProcessState:
-    """What uses gRPC in this process."""
+    """Tracks the objects that use gRPC in this process, and implements the fork and exit hooks."""
 
     def __init__(self) -> None:
-        # Held during a fork, so that no blocking call begins. Signal handlers and finalizers may enter it again.
+        # Held during a fork, so that no blocking call can start. Reentrant because of signal handlers and finalizers.
         self.fork_lock = threading.RLock()
         self.is_exiting = False
-        # The process in which gRPC runs. Some servers fork without Python's hooks, so only this id is reliable.
+        # The process that started gRPC. Some servers fork without running Python's hooks, so only the PID is reliable.
         self._owner_pid: int | None = None
         self._shutdown_wait_s = _SHUTDOWN_WAIT_S
         # Not a WeakSet, which cannot be copied while another thread adds to it.
@@ -87,7 +87,11 @@ class ProcessState:
         self._users.discard(weakref.ref(user))
 
     def prepare_fork(self) -> None:
-        """Stop gRPC if all clients are idle."""
+        """Before a fork, block new calls, and stop gRPC if all clients are idle.
+
+        `_owner_pid` is cleared only if gRPC has stopped completely. Otherwise the child inherits it, and raises
+        UnsafeFork instead of using gRPC. `resume_parent` releases the lock.
+        """
         self.fork_lock.acquire()
         if self.is_grpc_inherited():
             return
@@ -101,13 +105,13 @@ class ProcessState:
                 self._shutdown_wait_s = _REPEATED_SHUTDOWN_WAIT_S
                 return
             self._shutdown_wait_s = _SHUTDOWN_WAIT_S
-        # Cleared before the check, so that the id stays set if another thread adds a user at this moment.
+        # Clear first and check afterwards, so that the PID stays set if another thread adds a user concurrently.
         self._owner_pid = None
         if self._users or _is_poller_running():
             self._owner_pid = os.getpid()
 
     def resume_parent(self) -> None:
-        """Let the calls continue that have waited for the fork."""
+        """Unblock the calls that were waiting for the fork to complete."""
         self.fork_lock.release()
 
     def resume_child(self) -> None:
@@ -116,7 +120,7 @@ class ProcessState:
         self._leak_inherited_users()
 
     def prepare_exit(self) -> None:
-        """Cancel all calls, and stop gRPC for good."""
+        """Cancel all calls and stop gRPC permanently."""
         if self.is_grpc_inherited():
             self._leak_inherited_users()
             return
@@ -128,9 +132,10 @@ class ProcessState:
         return [user for reference in self._users.copy() if (user := reference()) is not None]
 
     def _wait_until_idle(self) -> bool:
+        """Wait briefly for running calls to finish. Return whether gRPC can now be stopped."""
         deadline_s = time.monotonic() + _CALL_WAIT_S
         while True:
-            # In this order, because a call may open a stream just before it ends.
+            # Check calls before streams, because a call may open a stream just before it finishes.
             has_calls = any(user.has_running_calls() for user in self._list_users())
             if any(user.prevents_fork() for user in self._list_users()):
                 return False
@@ -145,7 +150,8 @@ class ProcessState:
             user.release()
         if self._users or not _is_poller_running():
             return
-        # Finished calls are in reference cycles. Preforking servers often freeze all objects, including this garbage.
+        # Finished calls are kept alive by reference cycles. Preforking servers often call `gc.freeze`, which hides
+        # those cycles from the collector.
         gc.collect()
         if _is_poller_running() and gc.get_freeze_count():
             gc.unfreeze()
@@ -161,15 +167,15 @@ class ProcessState:
 
 
 def _is_poller_running() -> bool:
-    """Return whether `grpc.aio` runs, for us or for another library. Its thread is the only sign that grpcio gives."""
+    """Return whether any library in this process is running `grpc.aio`. Its poller thread is the only indication."""
     return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
 
 
 def _wait_for_core_shutdown(timeout_s: float) -> bool:
-    """Return whether the native threads of gRPC have ended. Only Linux shows them; elsewhere, assume that they have."""
+    """Wait for gRPC's native threads to exit, and return whether they did. Outside Linux, assume that they did."""
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
-        # A thread may end while its name is read.
+        # A thread may exit while its name is being read.
         with contextlib.suppress(OSError):
             names = {file.read_bytes().strip() for file in Path("/proc/self/task").glob("*/comm")}
             if names.isdisjoint(_CORE_THREAD_NAMES):
@@ -179,13 +185,14 @@ def _wait_for_core_shutdown(timeout_s: float) -> bool:
 
 
 class _LastExitHandler:
-    """Runs after all `atexit` handlers, which may still use clients, in whatever order they were registered.
+    """Stops gRPC after all `atexit` handlers have run, because any of them may still use a client.
 
-    Python frees the arguments of the handlers after it has called the last one, and before it stops daemon threads.
+    An instance is registered as the argument of a dummy handler. Python frees handler arguments after it has called
+    the last handler and before it stops daemon threads, which triggers `__del__`.
     """
 
     def __del__(self) -> None:
-        # `multiprocessing` also discards the handlers at the start of a child.
+        # `multiprocessing` also discards the handlers when a child starts, so check that the process is really exiting.
         if not threading.main_thread().is_alive():
             process.prepare_exit()
 

@@ -1,7 +1,7 @@
 """The event loop in which a blocking client runs its asynchronous client.
 
-The loop and its thread start with the first call. They end when the client is closed or dropped, and before the process
-forks or exits. A ConnectionPool disconnects when its loop ends, so ending the loop releases everything.
+The loop and its thread start with the first call. They stop when the client is closed or garbage-collected, and before
+the process forks or exits. A ConnectionPool disconnects when its loop stops, so stopping the loop releases everything.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from quiesce.errors import ClientClosed
 
 Result = TypeVar("Result")
 
-# Cleaning up needs no answer from a server. It takes this long only if the application's token function hangs.
+# Cleanup never waits for a server, so this timeout only expires if the application's token function hangs.
 _CLEANUP_TIMEOUT_S = 10.0
 # How long the calls of a closed client get to raise their own errors, before they are cancelled.
 _CLOSE_GRACE_S = 1.0
@@ -29,8 +29,8 @@ _CLOSE_GRACE_S = 1.0
 class ClientLoop(asyncio.SelectorEventLoop):
     """An event loop that drops callbacks after it is closed.
 
-    All loops of a process share gRPC's queue of results. The result of a cancelled call can arrive after its client is
-    closed. The loop of another client then forwards it, and would log "Event loop is closed" with a traceback.
+    All loops in a process share gRPC's completion queue, and the result of a cancelled call can arrive after its client
+    is closed. Another client's loop then forwards the result, and would log "Event loop is closed" with a traceback.
     """
 
     def call_soon_threadsafe(  # type: ignore[override]
@@ -52,7 +52,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
 
 
 class _RunningLoop:
-    """An event loop and its daemon thread, from their start to their end."""
+    """One run of an event loop in a daemon thread. It cannot be restarted, so LoopThread creates a new one instead."""
 
     def __init__(self, owner: LoopThread) -> None:
         self.is_stopping = False
@@ -86,11 +86,11 @@ class _RunningLoop:
         return future
 
     def cancel(self, future: Future[Any]) -> None:
-        """Cancel the coroutine that belongs to a future of `submit`, unless it has ended."""
+        """Cancel the coroutine behind a future that `submit` returned, unless it has already finished."""
 
         def cancel_task() -> None:
             if (task := self._tasks.get(future)) is not None:
-                # The task must take its first step before, or it would never complete its future.
+                # Let the task start first. If it were cancelled before that, it would never complete its future.
                 self._loop.call_soon(task.cancel)
 
         if not future.done():
@@ -100,7 +100,7 @@ class _RunningLoop:
         self._tasks[future] = self._loop.create_task(self._deliver_result(coroutine, future))
 
     async def _deliver_result(self, coroutine: Coroutine[Any, Any, Result], future: Future[Result]) -> None:
-        """Complete the future from within the task. `run_coroutine_threadsafe` needs one more iteration of the loop."""
+        """Complete the future from within the task, which saves one loop iteration over `run_coroutine_threadsafe`."""
         try:
             future.set_result(await coroutine)
         except asyncio.CancelledError:
@@ -111,7 +111,7 @@ class _RunningLoop:
             del self._tasks[future]
 
     def run_cleanup(self, coroutine: Coroutine[Any, Any, object], *, wait: bool) -> None:
-        """Run a coroutine that is unnecessary if the loop has ended."""
+        """Run a cleanup coroutine, or discard it if the loop has stopped and there is nothing left to clean up."""
         future = None if self.is_stopping or process.is_grpc_inherited() else self.submit(coroutine)
         if future is None:
             coroutine.close()
@@ -124,17 +124,17 @@ class _RunningLoop:
             concurrent.futures.wait(futures.copy(), timeout_s)
 
     def prevents_fork(self) -> bool:
-        """Return whether an iterator is open, which the end of the loop would cut short."""
+        """Return whether stopping the loop would cut off an open iterator, or the caller is the loop thread itself."""
         return bool(self._iterators) or threading.current_thread() is self._thread
 
     def has_running_calls(self) -> bool:
-        """Return whether a thread waits for a call."""
-        # Finished statements and dropped job handles have only scheduled the closing of their streams. Let it run.
+        """Return whether any thread is waiting for a call."""
+        # Finished statements and dropped job handles close their streams asynchronously. Let that happen first.
         self.run_cleanup(asyncio.sleep(0), wait=True)
         return any(not call.done() for call in self.calls.copy())
 
     def release(self) -> None:
-        """Cancel all work in the loop, and wait for the end of the thread."""
+        """Cancel all work in the loop, and wait for the thread to exit."""
         self._request_stop()
         if threading.current_thread() is not self._thread:
             self._thread.join(_CLEANUP_TIMEOUT_S)
@@ -167,7 +167,9 @@ class LoopThread(ProcessLocal):
             process.check_grpc_usable()
             with process.fork_lock:
                 running = self._ensure_running()
-                future = running.submit(coroutine) or _raise_closed()
+                future = running.submit(coroutine)
+                if future is None:
+                    _raise_closed()
                 running.calls.add(future)
             return future.result()
         except BaseException as error:
@@ -191,7 +193,7 @@ class LoopThread(ProcessLocal):
         return self._running
 
     def start(self, coroutine: Coroutine[Any, Any, object], *, wait: bool = False) -> None:
-        """Run a coroutine that cleans up. This is safe in finalizers: it does nothing if the loop has ended."""
+        """Schedule a cleanup coroutine. This is safe in finalizers, because it does nothing if the loop has stopped."""
         if self._running is None:
             coroutine.close()
         else:
@@ -237,6 +239,6 @@ async def _close_stream(stream: AsyncIterator[Any]) -> None:
 
 def _raise_closed() -> NoReturn:
     if process.is_exiting and threading.current_thread() is not threading.main_thread():
-        # Python is about to stop this daemon thread anyway. SystemExit ends it without a traceback.
+        # Python is about to stop this daemon thread anyway. SystemExit terminates it without a traceback.
         raise SystemExit
     raise ClientClosed from None

@@ -1,4 +1,4 @@
-"""Access to databases in terms of the protocol, for the SQL engine and for Quiesce's own tools."""
+"""Low-level database access with protobuf messages, for the SQL engine and Quiesce's own tools."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ Response = TypeVar("Response")
 _INDEX_BUILD_POLL_S = 0.2
 _OPERATIONS_HINT = "operations, such as [create(...)]"
 
-# The number of databases whose definitions a client keeps.
-_KNOWN_DEFINITIONS = 8
+# The maximum number of database definitions that a client caches.
+_MAX_CACHED_DEFINITIONS = 8
 
 
 class AsyncRawClient:
-    """The calls that take or return protocol messages. Imports, exports and recoveries use them as `client.raw`.
+    """Calls that take or return protobuf messages. Imports, exports and recoveries use them through `client.raw`.
 
     This class is not part of the public API. Applications use AsyncDatabase, which is built on it.
     """
@@ -54,21 +54,22 @@ class AsyncRawClient:
     def __init__(self, calls: CallDispatcher, writes: SessionWriter) -> None:
         self.calls = calls
         self.writes = writes
-        # For queries without a view, by the name of the database. The oldest comes first.
+        # Cached definitions by database name, oldest first. `sql.single_reads` plans queries with them.
         self.definitions: dict[str, KnownDefinition] = {}
 
     def resolve_timeout(self, timeout: Duration | None) -> float:
-        """Return the seconds for a call with the argument `timeout`."""
+        """Convert a `timeout` argument to seconds. None means the client's default timeout."""
         return self.calls.timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
 
     async def list_databases(self, *, all: bool = False) -> list[databases_pb2.Database]:  # noqa: A002  named like the command's option
-        """Return the databases. With `all`, include unfinished imports and the database `system`."""
+        """Return the databases. With `all`, include unfinished imports and the `system` database."""
         call = rpc.Databases.List(all=all, max_response_bytes=MESSAGE_BYTES)
-        return [database for page in await fetch_pages(self.calls.call_any_node, call) for database in page.databases]
+        pages = await fetch_pages(self.calls.call_any_node, call)
+        return [database for page in pages for database in page.databases]
 
     async def get_definition(self, name: str) -> databases_pb2.Database:
         """Return the record clusters, classes and indexes of a database."""
-        arguments.check_text("name", name, "the name of a database")
+        arguments.check_text("name", name, "a database name")
         return await self.calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES))
 
     async def create_database(
@@ -76,19 +77,19 @@ class AsyncRawClient:
     ) -> databases_pb2.Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
 
-        The database keeps `request_id` (default: a random one). A second call with the same id returns the database.
+        `request_id` is an idempotency key, random by default. A retry with the same id returns the existing database.
 
         Raises:
-            DatabaseExists: there is a database with this name.
-            OutcomeUnknown: the answer was lost. If a second call raises DatabaseExists, the first one was applied.
+            DatabaseExists: a database with this name already exists.
+            OutcomeUnknown: the response was lost. If a second call raises DatabaseExists, the first one was applied.
         """
-        arguments.check_text("name", name, "the name of a database")
+        arguments.check_text("name", name, "a database name")
         call = rpc.Databases.Create(name=name, importing=importing, request_id=request_id or uuid.uuid4().hex)
         return await self.calls.call_leader(call, may_move=True)
 
     async def publish_database(self, name: str, *, replaces: str = "") -> databases_pb2.Database:
-        """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
-        arguments.check_text("name", name, "the name of a database")
+        """Make an imported database visible. With `replaces`, it replaces that empty database and takes its name."""
+        arguments.check_text("name", name, "a database name")
         call = rpc.Databases.Publish(name=name, replaces=replaces, max_response_bytes=MESSAGE_BYTES)
         return await self.calls.call_leader(call)
 
@@ -104,20 +105,21 @@ class AsyncRawClient:
         statement_continues: bool = False,
         timeout_s: float | None = None,
     ) -> WriteResult:
-        """Apply operations as `AsyncDatabase.write` does, as a part of a larger statement.
+        """Apply operations like `AsyncDatabase.write`, optionally as one part of a larger statement.
 
         Args:
-            database: the name of the database.
-            operations: 10,000 at most.
+            database: the database name.
+            operations: at most 10,000 operations.
             cluster_id: the client's `cluster_id` when the records were read. If the client has moved to a new primary
                 since then, the write fails with ClusterReplaced (default: the write follows the primary).
-            database_id: the `id` of the database whose records were read. If another database has the name now, the
-                write fails with DatabaseReplaced (default: any database of this name).
-            statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
-                from `quiesce.records.changes.generate_statement_id` (default: the write is a statement of its own).
-            undoes: for `quiesce undo`, the statements that this statement reverts. It needs the right `restore`.
-            statement_continues: the statement has further writes. A failover that loses them names the statement.
-            timeout_s: seconds for the whole call (default: the client's timeout).
+            database_id: the `id` of the database from which the records were read. If the name now refers to another
+                database, the write fails with DatabaseReplaced (default: no check).
+            statement_id: `quiesce history` and `quiesce undo` treat writes with the same id as one statement. Create it
+                with `quiesce.records.changes.generate_statement_id` (default: the write is a separate statement).
+            undoes: for `quiesce undo`, the statements that this statement reverts. Requires the `restore` right.
+            statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
+                statement as incomplete.
+            timeout_s: the time limit for the whole call (default: the client's timeout).
         """
         operations = arguments.check_list("operations", operations, _OPERATIONS_HINT)
         check_batch(operations)
@@ -144,7 +146,7 @@ class AsyncRawClient:
         min_index: int = 0,
         timeout_s: float | None = None,
     ) -> records_pb2.GetResponse:
-        """Read records without decoding them. `AsyncDatabase.get` has the arguments."""
+        """Read records without decoding them. See `AsyncDatabase.get` for the arguments."""
         request = arguments.build_message(
             records_pb2.GetRequest,
             database=arguments.check_database_name(database),
@@ -158,11 +160,11 @@ class AsyncRawClient:
         )
         attempts = self.calls.new_retry_state("the read", Idempotency.READ_ONLY, timeout_s)
         if not stale:
-            await self.writes.wait_until_settled(attempts)
+            await self.writes.wait_for_abandoned_writes(attempts)
         return await self.calls.call_with_retries(lambda node: node.get, request, attempts)
 
     def watch(self, database: str, *, after: str | None = None) -> AsyncGenerator[RawWatchEvent, None]:
-        """Follow the changes of a database, with reports of progress, without decoding their records."""
+        """Watch a database without decoding the changed records. Progress events are always included."""
         return stream_raw_events(self.calls, build_watch_request(arguments.check_database_name(database), after))
 
     def scan_packed(
@@ -178,12 +180,12 @@ class AsyncRawClient:
         resume: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[bytes, None]:
-        """Stream a scan in batches, each as a serialized ScanResponse. `AsyncDatabase.scan` has the arguments.
+        """Stream a scan as serialized ScanResponse batches. See `AsyncDatabase.scan` for the arguments.
 
-        This is for Quiesce's own readers, which handle whole batches, or create no object for each record.
+        This lets Quiesce's own tools process whole batches without creating an object for each record.
         """
         if class_name is not None and cluster is not None:
-            raise InvalidRequest(detail="a scan takes `class_name` or `cluster`, not both")
+            raise InvalidRequest(detail="specify either `class_name` or `cluster`, not both")
         request = arguments.build_message(
             records_pb2.ScanRequest,
             database=arguments.check_database_name(database),
@@ -194,7 +196,7 @@ class AsyncRawClient:
             max_response_bytes=MESSAGE_BYTES,
         )
         if class_name is not None:
-            request.class_name = arguments.check_text("class_name", class_name, "the name of a class")
+            request.class_name = arguments.check_text("class_name", class_name, "a class name")
         elif cluster is not None:
             request.MergeFrom(arguments.build_message(records_pb2.ScanRequest, cluster=cluster))
         else:
@@ -209,13 +211,13 @@ class AsyncRawClient:
         request = arguments.build_message(
             records_pb2.ScanIndexRequest,
             database=arguments.check_database_name(database),
-            index_name=arguments.check_text("index_name", index_name, "the name of an index"),
+            index_name=arguments.check_text("index_name", index_name, "an index name"),
             consistency=to_read_consistency(stale),
             min_index=min_index,
         )
-        attempts = self.calls.new_retry_state("the scan of the index", Idempotency.READ_ONLY, timeout_s)
+        attempts = self.calls.new_retry_state("the index scan", Idempotency.READ_ONLY, timeout_s)
         if not stale:
-            await self.writes.wait_until_settled(attempts)
+            await self.writes.wait_for_abandoned_writes(attempts)
         batches = self.calls.stream_with_retries(lambda node: node.records.ScanIndex, request, attempts)
         try:
             async for batch in batches:
@@ -226,42 +228,42 @@ class AsyncRawClient:
     async def alter_schema(
         self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
     ) -> databases_pb2.Database:
-        """Apply all changes to the schema of a database, or none, and wait until new indexes are built.
+        """Apply schema changes atomically, and wait until any new indexes are built.
 
         An index over more than 2,000 records is built after the other changes are applied. If it cannot be built, the
         other changes remain.
 
         Args:
-            name: the name of the database.
-            changes: the changes, in this order.
-            timeout_s: seconds for the changes, and then for any progress of a new index.
+            name: the database name.
+            changes: the changes to apply, in order.
+            timeout_s: the time limit for the changes, and the longest time that an index build may make no progress.
 
         Raises:
             InvalidSchemaChange, UnknownClass, DuplicateKey, ...: nothing was changed.
             FailedAfterChange: a large index was not built, and the other changes remain.
-            OutcomeUnknown: the answer was lost. The changes may be applied some seconds later.
+            OutcomeUnknown: the response was lost. The changes may still be applied a few seconds later.
         """
         call = rpc.Databases.AlterSchema(
-            database=arguments.check_text("name", name, "the name of a database"),
+            database=arguments.check_text("name", name, "a database name"),
             changes=arguments.check_list("changes", changes, "SchemaChange messages"),
             max_response_bytes=MESSAGE_BYTES,
         )
         database = await self.calls.call_leader(call, timeout_s, may_move=True)
-        with wrap_errors_after_change(
-            "The schema was changed, except for an index", has_changed=len(call.request.changes) > 1
-        ):
+        has_other_changes = len(call.request.changes) > 1
+        with wrap_errors_after_change("The schema was changed, except for an index", has_changed=has_other_changes):
             return await self._wait_for_index_builds(database, changes, timeout_s)
 
     async def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
-        """Apply a change of `quiesce.client.schema`, unless it is applied already."""
+        """Create a class, property or index, and succeed if it already exists with the requested definition."""
         call = rpc.Databases.AlterSchema(
             database=arguments.check_database_name(database), changes=[change], max_response_bytes=MESSAGE_BYTES
         )
-        # A second attempt is refused. The definition then shows whether the change is applied.
+        # Retries are safe: the cluster rejects a duplicate, and the schema then shows whether the change was applied.
         call.idempotency = Idempotency.IDEMPOTENT
         try:
             definition = await self.calls.call_leader(call, timeout_s, may_move=True)
         except (InvalidSchemaChange, FailedAfterChange) as error:
+            # FailedAfterChange wraps the error of a retry whose earlier attempt received no response.
             retried = isinstance(error, FailedAfterChange)
             if retried and not isinstance(error.__cause__, InvalidSchemaChange):
                 raise
@@ -272,7 +274,7 @@ class AsyncRawClient:
         await self._wait_for_index_builds(definition, [change], timeout_s)
 
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
-        """Open the current state of a database for the reads of a statement."""
+        """Open a consistent view of a database for a statement, and cache its definition for later queries."""
         from quiesce.client.sql.single_reads import KnownDefinition
         from quiesce.client.sql.statements import NodeView
 
@@ -285,27 +287,29 @@ class AsyncRawClient:
         )
         attempts = await self._start_query(options)
         view = await NodeView.open(self.calls, request, attempts, options)
-        known = self.definitions.pop(database, None)
+
+        # Remove and reinsert the entry, so that the cache evicts the database that was opened least recently.
+        cached = self.definitions.pop(database, None)
         if digest := view.definition_digest:
-            if known is None or known.digest != digest:
-                known = KnownDefinition.from_view(view.database, digest)
-            self.definitions[database] = known
-        if len(self.definitions) > _KNOWN_DEFINITIONS:
+            if cached is None or cached.digest != digest:
+                cached = KnownDefinition.from_view(view.database, digest)
+            self.definitions[database] = cached
+        if len(self.definitions) > _MAX_CACHED_DEFINITIONS:
             del self.definitions[next(iter(self.definitions))]
         return view
 
     async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
-        """Send the only read of a query."""
+        """Send the request of a query that needs only one read, without opening a view."""
         request.consistency = to_read_consistency(options.stale)
         if options.min_index:
             request.MergeFrom(arguments.build_message(type(request), min_index=options.min_index))
         return await self.calls.call_with_retries(select_method, request, await self._start_query(options))
 
     async def _start_query(self, options: StatementOptions) -> RetryState:
-        """Return the attempts for the first request of a query, once it can see this client's earlier writes."""
+        """Return the retry state for a query's first request, once this client's earlier writes are settled."""
         attempts = self.calls.new_retry_state("the query", Idempotency.READ_ONLY, options.check_remaining_s())
         if not options.stale:
-            await self.writes.wait_until_settled(attempts)
+            await self.writes.wait_for_abandoned_writes(attempts)
         return attempts
 
     async def _scan_after_pending_writes(
@@ -313,7 +317,7 @@ class AsyncRawClient:
     ) -> AsyncGenerator[Response, None]:
         """Start a scan after all earlier writes of this client are settled."""
         async with contextlib.aclosing(batches):
-            await self.writes.wait_until_settled(
+            await self.writes.wait_for_abandoned_writes(
                 self.calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
             )
             async for batch in batches:
@@ -322,21 +326,30 @@ class AsyncRawClient:
     async def _wait_for_index_builds(
         self, database: databases_pb2.Database, changes: Iterable[SchemaChange], timeout_s: float | None
     ) -> databases_pb2.Database:
-        """Wait until the new indexes of a database are built. Drop an index that cannot be built."""
+        """Poll the schema until the indexes that `changes` creates are built, and return the final definition.
+
+        If a build fails, drop its index and raise the error of the build.
+
+        Raises:
+            OutcomeUnknown: the builds made no progress for `timeout_s`.
+            InvalidSchemaChange: an index was dropped during its build.
+        """
         index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
         stall_timeout_s = self.calls.timeout_s if timeout_s is None else timeout_s
         last_count = -1
         last_progress_s = time.monotonic()
-        while building := [
-            index for index in database.indexes if index.name in index_names and index.HasField("build")
-        ]:
+        while True:
+            building = [index for index in database.indexes if index.name in index_names and index.HasField("build")]
+            if not building:
+                return database
+
             for index in building:
                 if index.build.failure:
-                    with wrap_errors_after_change(
-                        f"Index `{index.name}` was created, cannot be built, and must be dropped"
-                    ):
+                    leftover = f"Index `{index.name}` was created but cannot be built, and must be dropped"
+                    with wrap_errors_after_change(leftover):
                         await self.alter_schema(database.name, [SchemaChange(drop_index=index.name)])
                     raise reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
+
             progress_count = sum(index.build.records + index.build.entries for index in building)
             if progress_count != last_count:
                 last_count = progress_count
@@ -346,13 +359,14 @@ class AsyncRawClient:
                     f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"
                 )
                 raise OutcomeUnknown(detail=detail)
+
             await asyncio.sleep(_INDEX_BUILD_POLL_S)
-            with wrap_errors_after_change(f"Index `{building[0].name}` was created, and is being built"):
+            with wrap_errors_after_change(f"Index `{building[0].name}` was created and is being built"):
                 database = await self.get_definition(database.name)
-            if dropped_names := {index.name for index in building} - {index.name for index in database.indexes}:
+            dropped_names = {index.name for index in building} - {index.name for index in database.indexes}
+            if dropped_names:
                 detail = f"index `{min(dropped_names)}` was dropped while it was being built"
                 raise InvalidSchemaChange(database=database.name, detail=detail)
-        return database
 
 
 def unpack_records(batch: bytes) -> Iterator[RawRecord]:
@@ -361,5 +375,5 @@ def unpack_records(batch: bytes) -> Iterator[RawRecord]:
 
 
 def to_read_consistency(stale: bool) -> records_pb2.ReadConsistency.ValueType:
-    """Return the protocol's value for the argument `stale`."""
+    """Convert the `stale` argument to the protocol's ReadConsistency value."""
     return records_pb2.READ_CONSISTENCY_STALE if stale else records_pb2.READ_CONSISTENCY_LINEARIZABLE

@@ -1,4 +1,8 @@
-"""Changes one record with a function of the program: read, compute, and write if no other write came in between."""
+"""Implements `Database.change`, an optimistic read-modify-write of one record.
+
+The record is read, passed to the application's function, and written back only if its version has not changed. After a
+conflict, the cycle is repeated. The function's change is never applied twice, even if a response is lost.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from quiesce.records import RID, Document, Record, arguments, encode_document, u
 from quiesce.records.record import remove_assigned_keys
 from quiesce.v1.records_pb2 import Operation
 
-# Returns the new fields of a record, or None if the record must stay as it is.
+# Returns the new fields of a record, or None to leave the record unchanged.
 ChangeFunction: TypeAlias = Callable[[Document], Mapping[str, Any] | None]
 _FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
 
@@ -31,9 +35,10 @@ class RecordAccess(Protocol):
 
 
 class RecordChange:
-    """One call of `AsyncDatabase.change`: it repeats read, function and conditional write until `record` is set.
+    """The state of one `change` call.
 
-    The function is called by the caller, because a blocking client calls it in another thread than its own requests.
+    The caller repeats `read_document`, `function` and `write_if_unchanged` until `record` is set. The caller drives
+    this loop because a blocking client must run the function in the application's thread, not in its event loop.
     """
 
     def __init__(self, database: RecordAccess, rid: RID | str, function: ChangeFunction, timeout_s: float) -> None:
@@ -44,16 +49,19 @@ class RecordChange:
         self._rid = arguments.check_record_id("rid", rid)
         self._timeout_s = timeout_s
         self._deadline_s = time.monotonic() + self._timeout_s
-        # The record that the function gets, and its fields.
+        # The record as it was last read, and the copy of its fields that is passed to the function.
         self._base_record: Record | None = None
         self._base_document = Document()
         # Why the last write did not succeed.
         self._failure: StaleVersion | OutcomeUnknown | None = None
-        # The record at the end of the change.
+        # The resulting record, once the change is complete.
         self.record: Record | None = None
 
     async def read_document(self) -> Document:
-        """Return the current fields of the record.
+        """Perform the read step of an optimistic read-modify-write, and return the record's fields.
+
+        The record is saved in `_base_record`, so that the write step can check its version. If the previous write got
+        no response, retrying is safe only if the version is unchanged, which proves that the write was not applied.
 
         Raises:
             UnknownRecord: the record does not exist.
@@ -62,34 +70,43 @@ class RecordChange:
         unknown_outcome = self._failure if isinstance(self._failure, OutcomeUnknown) else None
         timeout_s = self._check_remaining_s()
         try:
-            # This read waits until a lost write is settled: the write is visible now, or will never be applied.
+            # `get` first waits until any unanswered write has either been applied or can no longer be applied.
             record = (await self._database.get([self._rid], timeout=timeout_s)).get(self._rid)
         except QuiesceError:
             if unknown_outcome is not None:
                 raise unknown_outcome from None
             raise
-        if unknown_outcome is not None and (
-            record is None or self._base_record is None or record.version != self._base_record.version
-        ):
-            # The record has changed, perhaps by the lost write. The function must not be applied a second time.
-            raise unknown_outcome
+
+        if unknown_outcome is not None:
+            base = self._base_record
+            is_unchanged = record is not None and base is not None and record.version == base.version
+            if not is_unchanged:
+                # Our own write may have caused this change, and it must not be applied a second time.
+                raise unknown_outcome
         if record is None:
             raise UnknownRecord(rid=self._rid, database=self._database.name)
-        self._base_record, self._base_document = record, record.document()
+        self._base_document = record.document()
+        self._base_record = record
         return self._base_document
 
     async def write_if_unchanged(self, new_fields: Mapping[str, Any] | None) -> None:
-        """Write what the function has returned. After a conflict, `record` stays None."""
+        """Perform the write step of an optimistic read-modify-write, unless the record changed since it was read.
+
+        `_base_record` is the record as it was read. `new_fields` is what the application's function returned for it,
+        where None means no change. `self.record` is set if the write succeeds or there is nothing to write. After a
+        conflict or a lost response, it remains None, and the caller tries again.
+        """
         if self._base_record is None:
             raise AssertionError
         old_body = encode_document(self._base_record.document())
         if new_fields is None:
             if encode_document(self._base_document) != old_body:
                 raise InvalidRequest(
-                    detail="`function` has changed the document, but returned None: return the document"
+                    detail="`function` modified the document but returned None. Return the document to save the changes"
                 )
             self.record = self._base_record
             return
+
         if not isinstance(new_fields, Mapping):
             raise InvalidRequest(
                 detail=f"`function` must return a dict with all fields, or None, "
@@ -102,30 +119,34 @@ class RecordChange:
         if body == old_body:
             self.record = self._base_record
             return
+
         operation = update(self._rid, body, expected_version=self._base_record.version)
         try:
             [written] = await self._database.write([operation], timeout=self._check_remaining_s())
         except (StaleVersion, OutcomeUnknown) as error:
             self._failure = error
-        else:
-            self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
-            omitted_fields = {
-                name: value
-                for name, value in self._base_record.items()
-                if name not in new_fields and name.partition("_")[0] in ("out", "in")
-            }
-            if omitted_fields:
-                # The change is applied, so a failed read must not look like a failed change.
-                with suppress(QuiesceError):
-                    self.record = await self._add_kept_fields(self.record, omitted_fields)
+            return
+
+        self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
+        # The node preserves the graph fields (`out`, `in`, `out_*` and `in_*`) of vertices and edges, even if the
+        # function omitted them.
+        omitted_fields = {
+            name: value
+            for name, value in self._base_record.items()
+            if name not in new_fields and name.partition("_")[0] in ("out", "in")
+        }
+        if omitted_fields:
+            # The change is already applied, so a failed read must not look like a failed change.
+            with suppress(QuiesceError):
+                self.record = await self._add_kept_fields(self.record, omitted_fields)
 
     async def _add_kept_fields(self, written: Record, omitted_fields: Mapping[str, Any]) -> Record:
-        """Return the record as it was stored, because the node keeps the edges of a vertex and the ends of an edge."""
+        """Read the record back, and return the written version including the graph fields that the node preserved."""
         records = await self._database.get([self._rid], timeout=self._check_remaining_s())
         current = records.get(self._rid, written)
         if current.version == written.version:
             return current
-        # The caller must not see a later change by another client as its own result, such as the value of a counter.
+        # Another client has changed the record since. Do not return its values, such as a counter, as our own result.
         kept_fields = {name: value for name, value in omitted_fields.items() if name in current}
         body = encode_document(written.document() | kept_fields)
         return Record.from_body(self._rid, written.version, written.kind, body)

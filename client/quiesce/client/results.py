@@ -1,6 +1,6 @@
-"""What reads, writes and scans of records return.
+"""The result types of record reads, writes and scans, and the logic that resumes a scan on another node.
 
-Each object has the log index of its answer in `log_index`. A scan can continue on another node after a failure.
+A result's `log_index` attribute is the log index of the state that it reflects.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ class GetResult(dict[RID, Record]):
 
 
 class Matches(list[Record]):
-    """A `list` of the records that have one key of an index.
+    """A `list` of the records that match one index key.
 
     Attributes:
-        truncated: whether the index contains more records with this key than the call asked for.
+        truncated: whether more records match this key than the lookup's limit allows.
 
     Example:
         >>> [matches] = shop.lookup("Person.name", [["Ada"]])
@@ -91,7 +91,7 @@ class WrittenRecord:
     """The result of one operation of a write. It does not contain the fields of the record.
 
     Attributes:
-        rid: the id of the record. For `expect_free_key`, it is `#0:0`.
+        rid: the record id. For `expect_free_key`, it is `#0:0`.
         version: the version of the record after the write.
 
     Example:
@@ -128,14 +128,14 @@ class WriteResult(list[WrittenRecord]):
 
 
 class _ScanProgress:
-    """What both forms of a scan know after their batches."""
+    """The position tracking that Scan and AsyncScan share."""
 
     log_index = 0
     watch_token: WatchToken | None = None
 
     def _open_batch(self, encoded: bytes) -> Iterator[records_pb2.Record]:
         batch = ScanResponse.FromString(encoded)
-        # A resumed scan has later states, too. A watch must begin at the earliest one.
+        # Keep only the first token. A resumed scan also reads later states, and a watch must start at the earliest.
         if not self.log_index and batch.HasField("watch_token"):
             self.watch_token = WatchToken.from_message(batch.watch_token)
         self.log_index = batch.index
@@ -143,11 +143,11 @@ class _ScanProgress:
 
 
 class AsyncScan(_ScanProgress, AsyncIterator[Record]):
-    """The records of a scan, one by one. The attributes are set when the first record, or the end, is read.
+    """An iterator over the records of a scan. Its attributes are set after the first step of the iteration.
 
     Attributes:
-        log_index: the log index of the last record.
-        watch_token: `watch` continues from this token with exactly the later changes. None: the change log is off.
+        log_index: the log index at which the latest record was read.
+        watch_token: pass this to `watch` to receive exactly the changes after the scan. None if the change log is off.
 
     Example:
         >>> [person["name"] for person in shop.scan(class_name="Person")]
@@ -155,7 +155,7 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
     """
 
     def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
-        """Read the records from serialized messages ScanResponse."""
+        """Wrap a stream of serialized ScanResponse messages."""
         self.batches = batches
         self._records: Iterator[records_pb2.Record] = iter(())
 
@@ -165,7 +165,7 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
         return Record.from_proto(record)
 
     async def aclose(self) -> None:
-        """End the scan early.
+        """Stop the scan early.
 
         Example:
             >>> scan = shop.scan()
@@ -176,7 +176,7 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
 
 
 class Scan(_ScanProgress, Iterator[Record]):
-    """The records of a scan, one by one. It has the attributes `log_index` and `watch_token` of AsyncScan.
+    """An iterator over the records of a scan. See AsyncScan for the attributes `log_index` and `watch_token`.
 
     Example:
         >>> [person["name"] for person in shop.scan(class_name="Person")]
@@ -184,7 +184,7 @@ class Scan(_ScanProgress, Iterator[Record]):
     """
 
     def __init__(self, batches: Generator[bytes, None, None]) -> None:
-        """Read the records from serialized messages ScanResponse."""
+        """Wrap a stream of serialized ScanResponse messages."""
         self._batches = batches
         self._records: Iterator[records_pb2.Record] = iter(())
 
@@ -194,7 +194,7 @@ class Scan(_ScanProgress, Iterator[Record]):
         return Record.from_proto(record)
 
     def close(self) -> None:
-        """End the scan early.
+        """Stop the scan early.
 
         Example:
             >>> scan = shop.scan()
@@ -207,50 +207,49 @@ class Scan(_ScanProgress, Iterator[Record]):
 async def scan_batches(
     calls: CallDispatcher, request: ScanRequest, *, resume: bool, timeout_s: float | None
 ) -> AsyncGenerator[bytes, None]:
-    """Stream a scan. With `resume`, continue after the last record on another node if the node fails.
+    """Yield the batches of a scan as serialized ScanResponse messages.
 
-    The records after a failure may be of a later state than the records before it. So the caller must ask for it.
+    If the node fails midway and `resume` is set, continue on another node after the last delivered record. This is
+    opt-in, because the remaining records may then come from a later state than the earlier ones.
     """
     cluster_id = ""
     while True:
         attempts = calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
-        # After a failover, the new primary may lack records that the scan has delivered.
+        # Only resume on the same cluster. After a failover, the new primary may be missing records already delivered.
         attempts.pin_to_cluster(cluster_id)
         batches = calls.stream_with_retries(lambda node: node.packed_scan, request, attempts)
+        # The request for the rest of the scan. It remains None without `resume`, or until this stream delivers records.
         resume_request: ScanRequest | None = None
         try:
             async for batch in batches:
                 if resume:
-                    resume_request = (
-                        _build_resume_request(resume_request or request, ScanResponse.FromString(batch))
-                        or resume_request
-                    )
+                    response = ScanResponse.FromString(batch)
+                    if response.records:
+                        resume_request = _build_resume_request(resume_request or request, response)
+                    del response  # Free the parsed copy before the caller processes the batch.
                 yield batch
             return
         except QuiesceError as error:
-            # Continue only if this round delivered records. Otherwise the retries might never end.
+            # Resume only if this stream made progress, otherwise the retries might never end.
             if resume_request is None or not (error.retryable or is_outcome_ambiguous(error)):
                 raise
         finally:
             await batches.aclose()
-        if request.limit and not resume_request.limit:
+
+        limit_reached = request.limit > 0 and resume_request.limit == 0
+        if limit_reached:
             return
         request = resume_request
         cluster_id = attempts.cluster_id
 
 
-def _build_resume_request(request: ScanRequest, batch: ScanResponse) -> ScanRequest | None:
-    """Return the request for the records after a batch, or None if the batch has no records.
-
-    Its `limit` is 0 if the batch has reached the limit.
-    """
-    if not batch.records:
-        return None
+def _build_resume_request(request: ScanRequest, batch: ScanResponse) -> ScanRequest:
+    """Return the request for the records that follow a non-empty batch. Its `limit` is 0 if the limit was reached."""
     resume_request = ScanRequest()
     resume_request.CopyFrom(request)
     last_record = batch.records[-1]
     resume_request.after.CopyFrom(records_pb2.RecordId(cluster=last_record.cluster, position=last_record.position))
-    # Otherwise a node that is behind would return an earlier state.
+    # Prevent a lagging node from returning an earlier state.
     resume_request.min_index = max(request.min_index, batch.index)
     resume_request.limit = max(0, request.limit - len(batch.records))
     return resume_request

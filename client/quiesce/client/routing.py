@@ -1,7 +1,8 @@
-"""Chooses the node for each call. A pure core: `handle_event` receives events, and `choose_node` returns a node.
+"""Chooses the node for each call: the leader where it is required, and otherwise a serving node, round-robin.
 
-It stores the members, the last reported leader, and which nodes failed or are drained. Times are seconds of a monotonic
-clock, passed in by the caller.
+`Router` is a state machine without I/O. `calls.py` feeds it events through `handle_event`, and asks `choose_node` where
+to send the next attempt. It tracks the members, the last reported leader, and the nodes that are "blocked" because they
+failed or are not serving. The caller passes in all times, in seconds on a monotonic clock.
 """
 
 from __future__ import annotations
@@ -11,15 +12,15 @@ from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
 
-# A node that failed or is drained is avoided for this time, unless a probe finds earlier that it serves. Each failed
-# probe starts the time again, so the limit matters only if no probe runs.
+# How long a failed or drained node is avoided, unless a probe finds it serving earlier. Each failed probe restarts the
+# period, so it only expires if no probes are running.
 BLOCK_S = 15.0
 
 
 class RoutingTarget(Enum):
-    """The nodes that may answer a call."""
+    """Which nodes can handle a call."""
 
-    # Any node that serves.
+    # Any node that is serving clients.
     SERVING = "serving"
     LEADER = "leader"
 
@@ -29,7 +30,7 @@ class RoutingTarget(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MembersReported:
-    """A node reported the members with their ids, the leader's id (0: unknown), and the ids of removed nodes."""
+    """A node reported the members as (id, address) pairs, the leader's id (0 if unknown), and the removed node ids."""
 
     members: tuple[tuple[int, str], ...]
     leader_id: int
@@ -38,7 +39,7 @@ class MembersReported:
 
 @dataclass(frozen=True, slots=True)
 class DrainReported:
-    """A node reported which node is drained (0: none) at a log index."""
+    """A node reported which node is drained (0 if none) as of a log index."""
 
     node_id: int
     log_index: int
@@ -46,21 +47,21 @@ class DrainReported:
 
 @dataclass(frozen=True, slots=True)
 class NodeResponded:
-    """A node answered. The answer may be an error that the request itself caused."""
+    """A node responded, possibly with an error that was caused by the request itself."""
 
     address: str
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFailed:
-    """A node was not reachable, or did not answer in time."""
+    """A node was unreachable or timed out."""
 
     address: str
 
 
 @dataclass(frozen=True, slots=True)
 class NodeNotLeading:
-    """A node refused because it is not the leader. `leader` is the address that it names as leader, or ""."""
+    """A node rejected a call because it is not the leader. `leader` is the address that it redirected to, or ""."""
 
     address: str
     leader: str
@@ -68,13 +69,13 @@ class NodeNotLeading:
 
 @dataclass(frozen=True, slots=True)
 class NodeNotServing:
-    """A node refused because it is drained, or waits for a restore."""
+    """A node rejected a call because it is drained or is waiting for a restore."""
 
     address: str
 
 
 RoutingEvent = MembersReported | DrainReported | NodeResponded | NodeFailed | NodeNotLeading | NodeNotServing
-_NO_DRAIN = DrainReported(0, 0)
+_NO_DRAIN = DrainReported(node_id=0, log_index=0)
 
 
 @dataclass(slots=True)
@@ -83,25 +84,25 @@ class _NodeHealth:
     not_serving_until: float = 0.0
 
     def get_blocked_until(self, target: RoutingTarget) -> float:
-        # A drained node may still be the leader for a moment. Until then it accepts writes.
+        # A drained node may briefly remain the leader, and accepts writes for as long as it does.
         return max(self.failed_until, self.not_serving_until) if target is RoutingTarget.SERVING else self.failed_until
 
 
 @dataclass(slots=True)
 class Router:
-    """Chooses nodes for calls."""
+    """Chooses nodes for calls. `seeds` are the configured addresses, which are used until the members are known."""
 
     seeds: Sequence[str]
     random: Random
     leader: str = ""
-    # A node has named a leader that is not among the known members, so the members should be requested again.
+    # Set when a node reports a leader that is not a known member, which means that the member list needs a refresh.
     members_stale: bool = False
-    # Ids are never reused, so this set only grows. An answer with fewer removed ids is outdated.
+    # Ids are never reused, so this set only grows. A report that is missing any of these ids is outdated.
     _removed_ids: frozenset[int] = frozenset()
     _peers: dict[str, _NodeHealth] = field(default_factory=dict)
     _addresses: dict[int, str] = field(default_factory=dict)
     _round_robin_index: int = 0
-    # The latest report. Like a failure, it counts for BLOCK_S seconds unless it is repeated.
+    # The latest drain report. Like a failure, it expires after BLOCK_S seconds unless it is repeated.
     _drain: DrainReported = _NO_DRAIN
     _drain_until: float = 0.0
 
@@ -121,15 +122,16 @@ class Router:
         return list(self._peers)
 
     def list_blocked_nodes(self, now_s: float) -> list[str]:
-        """Return the nodes that are avoided at the moment."""
+        """Return the addresses of the nodes that are currently avoided."""
         return [
             address for address, peer in self._peers.items() if peer.get_blocked_until(RoutingTarget.SERVING) > now_s
         ]
 
     def handle_event(self, event: RoutingEvent, now_s: float) -> None:
-        """Process an event."""
+        """Update the members, the leader or a node's health from an event. Outdated reports are ignored."""
         match event:
             case MembersReported(members, leader_id, removed):
+                # The set of removed node ids only grows, so a report that is not a superset is outdated.
                 if removed >= self._removed_ids:
                     self._removed_ids = removed
                     self._update_members(members, leader_id)
@@ -152,7 +154,7 @@ class Router:
                     peer.not_serving_until = now_s + BLOCK_S
 
     def forget_members(self) -> None:
-        """Start again with the seeds, because the node ids and log indexes of one cluster mean nothing in another."""
+        """Reset to the seeds when switching clusters, because node ids and log indexes are specific to one cluster."""
         self.leader = ""
         self._peers = {address: _NodeHealth() for address in self.seeds}
         self._addresses = {}
@@ -160,25 +162,32 @@ class Router:
         self._drain = _NO_DRAIN
 
     def mark_serving(self, address: str) -> None:
-        """Record that a probe found that a node serves."""
+        """Unblock a node after a probe found that it is serving."""
         if address in self._peers:
             self._peers[address] = _NodeHealth()
 
     def choose_node(self, target: RoutingTarget, now_s: float, tried: Collection[str] = ()) -> str | None:
-        """Return the address of the next node to ask, or None if all suitable nodes are in `tried`."""
+        """Return the address of the next node to try, or None if all suitable nodes are in `tried`.
+
+        A leader call goes to the known leader unless it recently failed. Everything else is distributed round-robin
+        over the nodes that are neither drained for a backup nor blocked. A node is blocked for a short time after it
+        fails or reports that it is not serving.
+        """
         leader = self._peers.get(self.leader)
         if target is RoutingTarget.LEADER and leader is not None and leader.failed_until <= now_s:
             return self.leader if self.leader not in tried else None
+
         candidates = [address for address, peer in self._peers.items() if peer.get_blocked_until(target) <= now_s]
         if now_s < self._drain_until and len(candidates) > 1:
-            # The drained node stays a candidate if it is the last one, because it answers during a backup.
+            # Skip the drained node unless it is the only candidate. It still serves calls during a backup.
             drained = self._addresses.get(self._drain.node_id)
             candidates = [address for address in candidates if address != drained]
         if not candidates:
-            # No node is known to serve. Try the node that failed the longest time ago, because it may have recovered.
+            # All nodes are blocked. Pick the untried node that was blocked first, because it may have recovered.
             candidates = [
                 min(self._peers, key=lambda address: (address in tried, self._peers[address].get_blocked_until(target)))
             ]
+
         untried = [address for address in candidates if address not in tried]
         if not untried:
             return None
@@ -197,7 +206,8 @@ class Router:
         if leader_hint != address and leader_hint in self._peers:
             self.leader = leader_hint
             return
-        # The named leader may be a new member. Only an answer to `Members` confirms that.
-        self.members_stale = self.members_stale or bool(leader_hint)
+        if leader_hint:
+            # The reported leader may be a new member, which only a fresh member list can confirm.
+            self.members_stale = True
         if self.leader == address:
             self.leader = ""

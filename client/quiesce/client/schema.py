@@ -1,7 +1,8 @@
-"""The schema in plain Python: descriptions of databases, and schema changes from plain arguments.
+"""Converts between the protocol's schema messages and the plain Python values of the public API.
 
-A schema change has no session. If its answer is lost, the client sends it again, and the cluster refuses it because the
-class exists already. `is_applied` then shows that the schema is as requested. So these changes can always be repeated.
+Unlike writes, schema changes are not deduplicated by a session. If a response is lost, the client sends the change
+again, and the cluster rejects it because the object already exists. `is_applied` then confirms that the schema matches
+the request, which makes these changes safe to retry.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from quiesce.v1.databases_pb2 import (
 )
 
 _TYPE_HINT = 'a type such as "STRING", "INTEGER", "DATE" or "LINK"'
-_FIELDS_HINT = 'names of fields, such as ["name"]'
+_FIELDS_HINT = 'field names, such as ["name"]'
 
 
 @dataclass(frozen=True, slots=True)
 class ClassInfo:
-    """A class of a database, in the terms of `Database.create_class`.
+    """Describes a class. The attributes correspond to the arguments of `Database.create_class`.
 
     Attributes:
-        name: the name of the class.
+        name: the class name.
         extends: the names of its direct superclasses.
         abstract: whether the class cannot have records of its own.
         properties: the type of each property that the class itself declares, such as `{"name": "STRING"}`.
-        record_count: the number of records, including those of its subclasses.
+        record_count: the number of records in the class and its subclasses.
     """
 
     name: str
@@ -47,13 +48,13 @@ class ClassInfo:
 
 @dataclass(frozen=True, slots=True)
 class IndexInfo:
-    """An index of a database, in the terms of `Database.create_index`.
+    """Describes an index. The attributes correspond to the arguments of `Database.create_index`.
 
     Attributes:
-        name: the name of the index, for `Database.lookup`.
+        name: the index name, for `Database.lookup`.
         class_name: the class whose records it covers.
         fields: the names of the fields that form its key.
-        unique: whether it refuses two records with the same key.
+        unique: whether the index rejects duplicate keys.
     """
 
     name: str
@@ -67,8 +68,8 @@ class DatabaseInfo:
     """The description of a database, from `Database.describe` or `Client.list_databases`.
 
     Attributes:
-        name: the name of the database.
-        record_count: the number of its records.
+        name: the database name.
+        record_count: the total number of records.
         classes: its classes by name.
         indexes: its indexes by name.
     """
@@ -80,7 +81,7 @@ class DatabaseInfo:
 
 
 def build_database_info(definition: Database) -> DatabaseInfo:
-    """Return the description of a database for applications."""
+    """Convert a protobuf database definition to the DatabaseInfo that applications see."""
     schema = Schema(definition)
     classes = {
         entry.name: ClassInfo(
@@ -109,14 +110,14 @@ def build_class_change(
     name: str, extends: str | Sequence[str], *, abstract: bool, properties: Mapping[str, str]
 ) -> SchemaChange:
     """Return the change for `AsyncDatabase.create_class`."""
-    parents = [extends] if isinstance(extends, str) else arguments.check_list("extends", extends, "names of classes")
+    parents = [extends] if isinstance(extends, str) else arguments.check_list("extends", extends, "class names")
     if not isinstance(properties, Mapping):
         raise arguments.build_argument_error(
             "properties", 'a dict with the type of each property, such as {"name": "STRING"}', properties
         )
     definition = ClassDefinition(
-        name=arguments.check_text("name", name, "the name of a class"),
-        super_classes=[arguments.check_text("extends", parent, "the name of a class") for parent in parents],
+        name=arguments.check_text("name", name, "a class name"),
+        super_classes=[arguments.check_text("extends", parent, "a class name") for parent in parents],
         abstract=abstract,
         properties=[_build_property_definition(property_name, type_) for property_name, type_ in properties.items()],
     )
@@ -131,7 +132,7 @@ def build_property_change(
     definition.MergeFrom(
         arguments.build_message(PropertyDefinition, linked_class=linked_class, mandatory=mandatory, not_null=not_null)
     )
-    class_name = arguments.check_text("class_name", class_name, "the name of a class")
+    class_name = arguments.check_text("class_name", class_name, "a class name")
     return SchemaChange(create_property=CreateProperty(class_name=class_name, property=definition))
 
 
@@ -141,11 +142,11 @@ def build_index_change(class_name: str, fields: Sequence[str], name: str, *, uni
         arguments.check_text("fields", field_name, _FIELDS_HINT)
         for field_name in arguments.check_list("fields", fields, _FIELDS_HINT)
     ]
-    class_name = arguments.check_text("class_name", class_name, "the name of a class")
+    class_name = arguments.check_text("class_name", class_name, "a class name")
     if not fields:
         raise arguments.build_argument_error("fields", f"a list of {_FIELDS_HINT}", fields)
     definition = IndexDefinition(
-        name=arguments.check_text("name", name or f"{class_name}.{'_'.join(fields)}", "the name of an index"),
+        name=arguments.check_text("name", name or f"{class_name}.{'_'.join(fields)}", "an index name"),
         type="UNIQUE" if unique else "NOTUNIQUE",
         algorithm="CELL_BTREE",
         class_name=class_name,
@@ -156,7 +157,10 @@ def build_index_change(class_name: str, fields: Sequence[str], name: str, *, uni
 
 
 def is_applied(change: SchemaChange, database: Database) -> bool:
-    """Return whether a database has what a change creates. A class may have more properties than the change."""
+    """Return whether the class, property or index that `change` creates already exists with the same definition.
+
+    An existing class also matches if it has additional properties.
+    """
     classes = {to_lower_case(definition.name): definition for definition in database.classes}
     if change.HasField("create_class"):
         requested = change.create_class
@@ -181,7 +185,7 @@ def is_applied(change: SchemaChange, database: Database) -> bool:
 
 
 def _build_property_definition(name: str, type_: str) -> PropertyDefinition:
-    name = arguments.check_text("name", name, "the name of a property")
+    name = arguments.check_text("name", name, "a property name")
     return PropertyDefinition(name=name, type=arguments.check_text("type", type_, _TYPE_HINT).upper())
 
 

@@ -1,7 +1,8 @@
 """Finds the primary among the clusters at a client's addresses, and follows it after a promotion.
 
-A client uses one cluster at a time, and sends that cluster's id with each call. `choose_first_cluster` and
-`choose_next_cluster` are the rules, and `PrimaryTracker` applies them in the background, so calls pay nothing for it.
+The configured addresses may belong to several clusters, usually a primary and a standby at another site. A client uses
+one cluster at a time, and sends that cluster's id with each call. `choose_first_cluster` and `choose_next_cluster`
+define which one. `PrimaryTracker` applies these rules in the background, so they add no latency to normal calls.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from quiesce.records.changes import ChangePosition
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import MemberList
 
-# An old primary that is not fenced refuses nothing, so only a regular search finds its successor.
+# An old primary that is not fenced keeps accepting calls, so only a periodic search can discover its successor.
 SEARCH_INTERVAL_S = 5.0
-# The minimum time between two searches while calls fail.
+# The minimum interval between searches while calls are failing.
 _SEARCH_PAUSE_S = 0.3
 _ANSWER_TIMEOUT_S = 1.0
 
@@ -36,29 +37,30 @@ def _collect_addresses(cluster: MemberList) -> set[str]:
 
 
 def _list_replaced_ids(cluster: MemberList) -> list[str]:
-    """Return the ancestors that promotions have replaced since the last restore, the nearest first."""
+    """Return the ids of the ancestors that were replaced by promotions since the last restore, nearest first."""
     # A standby has not replaced its own primary yet.
     ancestors = cluster.ancestors[1:] if cluster.primary_id else cluster.ancestors
-    return [ancestor.cluster_id for ancestor in takewhile(lambda ancestor: ancestor.HasField("takeover"), ancestors)]
+    replaced = takewhile(lambda ancestor: ancestor.HasField("takeover"), ancestors)
+    return [ancestor.cluster_id for ancestor in replaced]
 
 
 def _is_trial_of(cluster: MemberList, original: MemberList) -> bool:
-    """Return whether a cluster was restored from the history of another one, and runs beside it."""
+    """Return whether `cluster` is a test copy: it was restored from a backup of `original` and runs alongside it."""
     followed_ids = {cluster.primary_id, *_list_replaced_ids(cluster)}
     restored_ids = (ancestor.cluster_id for ancestor in cluster.ancestors if ancestor.cluster_id not in followed_ids)
     source_id = next(restored_ids, None)
     if source_id not in (original.cluster_id, *_list_replaced_ids(original)):
         return False
-    # A restore or a salvage that takes over an address of the original is its replacement.
+    # A restored or salvaged cluster that reuses one of the original's addresses is a replacement, not a test copy.
     return _collect_addresses(cluster).isdisjoint(_collect_addresses(original))
 
 
 def choose_first_cluster(clusters: Sequence[MemberList]) -> MemberList:
-    """Return the cluster for a new client: the newest primary, if there is one. Among equals, the first one wins."""
+    """Choose the cluster for a new client, preferring the newest primary. Ties go to the first cluster in the list."""
     replaced_ids = {cluster_id for cluster in clusters for cluster_id in _list_replaced_ids(cluster)}
 
     def list_drawbacks(cluster: MemberList) -> list[bool]:
-        """The most serious drawback comes first."""
+        """Return a sort key with the most serious drawback first."""
         is_trial = any(_is_trial_of(cluster, other) for other in clusters)
         is_replaced = bool(cluster.successor_id) or cluster.cluster_id in replaced_ids
         return [is_trial, is_replaced, cluster.standby, cluster.demoted, not cluster.leader_id]
@@ -67,10 +69,10 @@ def choose_first_cluster(clusters: Sequence[MemberList]) -> MemberList:
 
 
 def choose_next_cluster(current_id: str, clusters: Sequence[MemberList]) -> MemberList | None:
-    """Return the cluster to which a client must move, or None if it stays.
+    """Return the cluster that a client should switch to, or None if it should stay on `current_id`.
 
-    A client moves to a cluster that has replaced its own through one or more promotions. A client that is on a standby,
-    because no primary answered at its start, counts as a client of that standby's primary.
+    A client switches to a cluster that replaced its own through one or more promotions. A client that started on a
+    standby, because no primary was reachable at the time, is treated as a client of that standby's primary.
     """
     primary_id = current_id
     for cluster in clusters:
@@ -91,18 +93,18 @@ def choose_next_cluster(current_id: str, clusters: Sequence[MemberList]) -> Memb
 
 @dataclass(slots=True)
 class AddressSurvey:
-    """What the addresses of a client have answered."""
+    """The result of asking every configured address which cluster it belongs to."""
 
-    # The newest answer of each cluster, in the order of the addresses.
+    # The most up-to-date response from each cluster, in address order.
     clusters: list[MemberList] = field(default_factory=list)
     errors: list[QuiesceError] = field(default_factory=list)
 
 
 class PrimaryTracker:
-    """Asks the addresses that the application gave for their clusters, and decides when the client moves.
+    """Polls the configured addresses for a new primary, and switches the client to it.
 
     Args:
-        move: makes the client use another cluster. None: the client stays with its first cluster.
+        move: called to switch the client to another cluster. If None, the client stays on its first cluster.
     """
 
     def __init__(self, router: Router, connections: ConnectionPool, move: Callable[[MemberList], None] | None) -> None:
@@ -111,9 +113,9 @@ class PrimaryTracker:
         self._move = move
         # The clusters from which the client has moved away.
         self.former_ids: set[str] = set()
-        # Where their successors took over from them.
+        # For each former cluster, the log position at which its successor took over.
         self.takeover_positions: dict[str, ChangePosition] = {}
-        # The cluster that has last answered at each address.
+        # The id of the cluster that last responded at each address.
         self._cluster_ids: dict[str, str] = {}
         self._search_task: asyncio.Task[bool] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -127,7 +129,7 @@ class PrimaryTracker:
             self._timer.cancel()
 
     def list_foreign_addresses(self) -> list[str]:
-        """Return the given addresses that no member has. They belong to another site, or are aliases in DNS."""
+        """Return the configured addresses that match no member. They belong to another site, or are DNS aliases."""
         return [address for address in self._router.seeds if address not in self._router.addresses]
 
     def _has_other_site(self) -> bool:
@@ -135,15 +137,16 @@ class PrimaryTracker:
         return any(self._cluster_ids.get(address) != own_id for address in self.list_foreign_addresses())
 
     async def survey_addresses(self, timeout_s: float, grace_s: float) -> AddressSurvey:
-        """Ask all addresses at once. After the first answer, wait at most `grace_s` for other clusters.
+        """Ask all configured addresses concurrently for their member list, and return one response per cluster.
 
-        A hanging node causes no delay if another node of its cluster answers, and knows a leader.
+        Each request may take `timeout_s`, but the survey stops at most `grace_s` after the first response. Once a node
+        that knows its leader has responded, its peers are no longer awaited, so a node that hangs causes no delay.
         """
         survey = AddressSurvey()
         answers: dict[str, MemberList] = {}
         awaited = set(self._router.seeds)
 
-        async def ask(address: str) -> None:
+        async def query_address(address: str) -> None:
             try:
                 answer = await self._connections.call(address, rpc.Node.ListMembers(), timeout_s, any_cluster=True)
             except QuiesceError as error:
@@ -155,9 +158,10 @@ class PrimaryTracker:
                     awaited.difference_update(_collect_addresses(answer))
             awaited.discard(address)
 
-        tasks = [asyncio.create_task(ask(address)) for address in self._router.seeds]
+        tasks = [asyncio.create_task(query_address(address)) for address in self._router.seeds]
         try:
             with contextlib.suppress(TimeoutError):
+                # There is no deadline until the first response starts the grace period.
                 async with asyncio.timeout(None) as grace:
                     for finished in asyncio.as_completed(tasks):
                         await finished
@@ -171,14 +175,14 @@ class PrimaryTracker:
         return survey
 
     def schedule_search(self) -> None:
-        """Plan the next regular search, if the client has the addresses of another site."""
+        """Schedule the next periodic search, if the client has addresses of another site."""
         if self._timer is not None:
             self._timer.cancel()
         if self._move is not None and self._has_other_site():
             self._timer = asyncio.get_running_loop().call_later(SEARCH_INTERVAL_S, self.start_search)
 
     def start_search(self) -> asyncio.Task[bool] | None:
-        """Search in the background. Concurrent callers share the returned task. None: this client never moves."""
+        """Start a background search, or return the running one. Return None if the client is closed or never moves."""
         if self._move is None or self._connections.is_closed:
             return None
         if self._search_task is None or self._search_task.done():
@@ -186,13 +190,17 @@ class PrimaryTracker:
         return self._search_task
 
     async def wait_for_primary(self, cluster_id: str, deadline_s: float, *, expects_promotion: bool) -> bool:
-        """After a cluster has refused a call, search for the primary. Return whether another attempt is useful.
+        """Search for the primary after `cluster_id` rejected a call. Return whether the call should be retried.
 
-        With `expects_promotion`, a client that knows another site searches until the deadline, and otherwise only once.
+        Normally there is only one search. If `expects_promotion` is set and the client has addresses of another site,
+        searching continues until the deadline.
         """
         while cluster_id not in self.former_ids:
             remaining_s = deadline_s - time.monotonic()
-            if remaining_s <= 0 or (search := self.start_search()) is None:
+            if remaining_s <= 0:
+                break
+            search = self.start_search()
+            if search is None:
                 break
             await asyncio.wait({search}, timeout=remaining_s)
             self._connections.check_usable()
@@ -204,14 +212,15 @@ class PrimaryTracker:
         return cluster_id in self.former_ids
 
     async def _search(self, move: Callable[[MemberList], None]) -> bool:
-        """Move if there is a new primary. Return whether the client's cluster then accepts writes."""
+        """Switch to a new primary if there is one. Return whether the client's cluster accepts writes afterwards."""
         try:
             await asyncio.sleep(max(0.0, self._next_search_s - time.monotonic()))
             self._next_search_s = time.monotonic() + _SEARCH_PAUSE_S
-            survey = await self.survey_addresses(_ANSWER_TIMEOUT_S, _ANSWER_TIMEOUT_S)
-            if (primary := choose_next_cluster(self._connections.cluster_id, survey.clusters)) is not None:
+            survey = await self.survey_addresses(_ANSWER_TIMEOUT_S, grace_s=_ANSWER_TIMEOUT_S)
+            primary = choose_next_cluster(self._connections.cluster_id, survey.clusters)
+            if primary is not None:
                 self.former_ids.add(self._connections.cluster_id)
-                # A client returns to the standby on which it began if that is promoted later.
+                # A client that started on a standby returns to it if that standby is promoted later.
                 self.former_ids.discard(primary.cluster_id)
                 self.takeover_positions = {
                     ancestor.cluster_id: ChangePosition.from_message(ancestor.takeover.position)
@@ -225,7 +234,7 @@ class PrimaryTracker:
 
 
 def _keep_newest(answers: Sequence[MemberList]) -> list[MemberList]:
-    """Return one answer for each cluster, because a node that lags may still report an earlier role."""
+    """Keep the most up-to-date response from each cluster, because a lagging node may still report an earlier role."""
     newest: dict[str, MemberList] = {}
     for answer in answers:
         known = newest.setdefault(answer.cluster_id, answer)

@@ -1,7 +1,7 @@
 """The connection URL: `quiesce://host[:port][,host[:port]...][/database][?option=value[&option=value...]]`.
 
-The scheme is optional, so a plain list of addresses is a URL too. A URL may contain a token, and a typing mistake can
-move the token into any other part. Errors therefore quote a part only if its form shows that it is not a token.
+The scheme is optional, so a plain list of addresses is also a valid URL. A URL may contain a token, and a typo can
+move that token into any other part. Error messages therefore only quote parts that cannot be a token.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ DEFAULT_PORT = 7101
 DEFAULT_COORDINATOR_PORT = 7100
 _SCHEME = "quiesce://"
 _ADDRESS = re.compile(r"(?P<host>\[[\w:.%-]+\]|(?!\d+$)[\w.-]+)(:(?P<port>\d+))?")
-# Tokens are longer than this.
+# Strings that are safe to quote in errors. Tokens are longer than this.
 _QUOTABLE = re.compile(r"[\w:.\[\] -]{1,24}")
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionUrl:
-    """The parts of a connection URL. The options have the names and the defaults of the client's arguments."""
+    """A parsed connection URL. The options have the same names and defaults as the client's arguments."""
 
     addresses: list[str]
     database: str = ""
     ca: str | None = None
     token: str | None = field(default=None, repr=False)
     insecure: bool = False
-    # None: the default, which differs between the clients.
+    # None selects the default, which differs between Client and Coordinator.
     timeout: float | None = None
     attempt_timeout: float = ATTEMPT_TIMEOUT_S
     name: str = ""
@@ -51,18 +51,18 @@ def parse_url(url: str | Sequence[str], default_port: int = DEFAULT_PORT) -> Con
     if isinstance(url, bytes):  # type: ignore[unreachable]
         raise _build_url_error("it must be a string, not bytes")
     if not isinstance(url, str):
-        return ConnectionUrl(
-            _parse_addresses(arguments.check_list("url", url, "addresses, or a connection URL"), default_port)
-        )
+        address_list = arguments.check_list("url", url, "addresses, or a connection URL")
+        return ConnectionUrl(_parse_addresses(address_list, default_port))
+
     location, _, query = url.strip().removeprefix(_SCHEME).partition("?")
     if "://" in location:
         raise _build_url_error(f"its scheme must be `{_SCHEME}`")
     if "@" in location:
-        raise _build_url_error("it cannot contain a user or a password. Pass `token` as an argument or an option")
+        raise _build_url_error("it cannot contain a user name or password. Use the `token` argument or option instead")
     hosts, _, path = location.partition("/")
     database = path.removesuffix("/")
     if re.search("[/&=#]", database):
-        raise _build_url_error("its path must be the name of one database, and its options must follow a `?`")
+        raise _build_url_error("its path must be a single database name, and options must follow a `?`")
     addresses = _parse_addresses([unquote(host) for host in hosts.split(",")], default_port)
     return ConnectionUrl(addresses, unquote(database), **_parse_options(query))
 
@@ -84,13 +84,16 @@ def _parse_options(query: str) -> dict[str, Any]:
     for option in filter(None, query.split("&")):
         name, separator, value = option.partition("=")
         if name not in _OPTION_PARSERS:
-            raise _build_url_error(f"the option {_quote(name)} is unknown. Use {', '.join(_OPTION_PARSERS)}")
+            valid_names = ", ".join(_OPTION_PARSERS)
+            raise _build_url_error(f"the option {_quote(name)} is unknown. Valid options are {valid_names}")
         if name in options:
-            raise _build_url_error(f"the option `{name}` is given twice")
+            raise _build_url_error(f"the option `{name}` is specified twice")
         if not separator:
-            raise _build_url_error(f"the option `{name}` needs `=` and a value")
+            raise _build_url_error(f"the option `{name}` requires a value, as in `{name}=VALUE`")
         if "=" in value and name != "token":
-            raise _build_url_error(f"the value of `{name}` contains `=`. Separate options with `&`, or write `%3D`")
+            raise _build_url_error(
+                f"the value of `{name}` contains `=`. Separate options with `&`, or encode a literal `=` as `%3D`"
+            )
         # As in libpq, and unlike in HTML forms, `+` does not stand for a space.
         options[name] = _OPTION_PARSERS[name](name, unquote(value))
     return options
@@ -112,7 +115,7 @@ def _parse_seconds(name: str, value: str) -> float:
     except ValueError:
         seconds = math.nan
     if not 0 < seconds < math.inf:
-        raise _build_url_error(f"`{name}` must be a number of seconds above 0, not {_quote(value)}")
+        raise _build_url_error(f"`{name}` must be a positive number of seconds, not {_quote(value)}")
     return seconds
 
 
@@ -133,5 +136,5 @@ def _quote(part: str) -> str:
 
 def _build_url_error(problem: str) -> InvalidRequest:
     return InvalidRequest(
-        detail=f"the connection URL is wrong: {problem}. An example is quiesce://db1:7101,db2:7101/shop?timeout=5"
+        detail=f"the connection URL is malformed: {problem}. Example: quiesce://db1:7101,db2:7101/shop?timeout=5"
     )

@@ -1,4 +1,8 @@
-"""Follows the change log of a cluster. If a node fails, the stream continues on another one, without loss or repeat."""
+"""Implements `Database.watch`, which streams committed changes from the cluster's change log.
+
+Every response carries a token that marks its position in the log. If a node fails, the stream resumes on another node
+from the last token, without gaps or duplicates.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +29,18 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.v1.changes_pb2 import Change, DefinitionChange, LinkChange, WatchRequest, WatchResponse
 
-# A watch fails if so many streams in a row end after their first answer.
+# A watch gives up after this many consecutive streams fail right after their first response.
 _MAX_FRUITLESS_STREAMS = 10
 
 
 @dataclass(frozen=True, slots=True)
 class WatchedRecord:
-    """What a transaction has done to one record. Old values are not known: `quiesce history --record` has them.
+    """The change that a transaction made to one record. For the old values, use `quiesce history --record`.
 
     Attributes:
         action: "create", "update", "delete", or "link" for a vertex that has only gained or lost edges.
-        rid: the id of the record.
-        class_name: its class, or an empty string if its record cluster belongs to no class.
+        rid: the record id.
+        class_name: the record's class, or an empty string if its record cluster does not belong to a class.
         record: the record after the transaction, or None for "delete" and "link". A vertex may have megabytes of
             links, so a "link" event contains only the difference. `apply_to` computes the new vertex.
         version: the version after the transaction. For "delete", the last version of the record.
@@ -63,17 +67,18 @@ class WatchedRecord:
     link_patch: str = field(default="", repr=False)
 
     def apply_to(self, previous: Record | None) -> Record | None:
-        """Compute the record after the transaction, whatever the action is.
+        """Return the record as it is after the transaction. This works for every action.
 
         Args:
-            previous: the record before the transaction, or None if there was none. Only "link" uses it, and needs the
-                stored body: it must come from `scan`, `get`, an earlier event or `Record.from_body`, not from SQL.
+            previous: the record before the transaction, or None if it did not exist. It is only used for "link", which
+                needs the record as stored. Take it from `scan`, `get`, an earlier event or `Record.from_body`, not
+                from an SQL result.
 
         Returns:
             The new record, or None if it was deleted. `previous` is not modified.
 
         Raises:
-            InvalidRequest: `previous` is not the version of the vertex that the transaction has changed.
+            InvalidRequest: `previous` is not the version of the vertex that the transaction changed.
 
         Example:
             >>> token = next(shop.watch(progress=True)).token
@@ -86,31 +91,31 @@ class WatchedRecord:
             return self.record
         body = bytearray()
         if isinstance(previous, Record) and previous.rid == self.rid and previous.version < self.version:
-            # `Record.body` may encode the fields again, and then the offsets in the change would be wrong.
+            # `Record.body` may re-encode the fields, which would invalidate the byte offsets in the patch.
             body += previous._body or b""  # noqa: SLF001
         try:
             apply_link_change(body, LinkChange.FromString(base64.b64decode(self.link_patch)))
         except ValueError:
             raise InvalidRequest(
-                detail=f"`previous` is not the stored record {self.rid} just before version {self.version}. "
-                "Scan again, watch from the token of that scan, and apply each event once"
+                detail=f"`previous` does not match record {self.rid} as it was stored before version {self.version}. "
+                "Scan again, watch from the token of that scan, and apply each event exactly once"
             ) from None
         return Record.from_body(self.rid, self.version, RecordKind.DOCUMENT, bytes(body))
 
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent:
-    """One committed transaction, or one change of the schema. A report of progress has only `token` and `time`.
+    """One committed transaction or schema change. A progress event contains only `token` and `time`.
 
     Attributes:
-        token: a string. Pass it as `after` to continue with the next event.
-        time: the time of the commit, in UTC. It never decreases.
-        database_id: it changes if another database gets the name.
-        user: who made the change, or an empty string if the cluster has no users.
-        statement_id: the id that the transactions of one statement share, as in `CommandResult.statement_ids`.
+        token: a string that you can pass as `after` to resume with the next event.
+        time: the commit time, in UTC. It never decreases.
+        database_id: the database id, which changes if the database is replaced by another one with the same name.
+        user: the user who made the change, or an empty string if the cluster has no users.
+        statement_id: the id shared by all transactions of one statement, as in `CommandResult.statement_ids`.
         records: the changed records, sorted by id.
-        schema_change: what was done to the schema, such as "drop class Order", or None.
-        rescan: whether records may have appeared, gone or changed their class without events. Then scan again.
+        schema_change: a description of the schema change, such as "drop class Order", or None.
+        rescan: whether records may have appeared, disappeared or changed class without events. If so, scan again.
 
     Example:
         >>> token = next(shop.watch(progress=True)).token
@@ -146,7 +151,7 @@ class RawWatchedRecord:
     link_change: LinkChange | None = None
 
     def decode(self) -> WatchedRecord:
-        """Return the form for applications."""
+        """Convert to the public WatchedRecord."""
         record = None if self.record is None else self.record.decode()
         if self.link_change is None:
             return WatchedRecord(self.action, self.rid, self.class_name, record, self.version)
@@ -154,12 +159,21 @@ class RawWatchedRecord:
         added = {links.name: list(map(RID, links.added)) for links in fields if links.added}
         removed = {links.name: list(map(RID, links.removed)) for links in fields if links.removed}
         encoded = base64.b64encode(self.link_change.SerializeToString()).decode()
-        return WatchedRecord(self.action, self.rid, self.class_name, None, self.version, added, removed, encoded)
+        return WatchedRecord(
+            self.action,
+            self.rid,
+            self.class_name,
+            record=None,
+            version=self.version,
+            added_links=added,
+            removed_links=removed,
+            link_patch=encoded,
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class RawWatchEvent:
-    """A WatchEvent as a node has sent it. The change of a report of progress has only its time."""
+    """A WatchEvent that is not decoded. For a progress event, `change` contains only the time."""
 
     token: WatchToken
     change: Change
@@ -171,11 +185,11 @@ class RawWatchEvent:
 
     @property
     def schema(self) -> DefinitionChange | None:
-        """The change of the schema, if the event is one."""
+        """The schema change, or None for other events."""
         return self.change.schema if self.change.HasField("schema") else None
 
     def decode(self) -> WatchEvent:
-        """Return the form for applications."""
+        """Convert to the public WatchEvent."""
         return WatchEvent(
             token=self.token,
             time=EPOCH + self.change.time_ms * MILLISECOND,
@@ -189,7 +203,7 @@ class RawWatchEvent:
 
 
 def build_watch_request(database: str, after: WatchToken | str | None) -> WatchRequest:
-    """Return the request for a watch. Raises InvalidRequest."""
+    """Build the request for a watch. Raise InvalidRequest if `after` is not a valid token."""
     unchecked: object = WatchToken(after) if isinstance(after, str) else after
     if not isinstance(unchecked, WatchToken | None):
         raise arguments.build_argument_error("after", "the token of an event or of a scan", after)
@@ -197,7 +211,7 @@ def build_watch_request(database: str, after: WatchToken | str | None) -> WatchR
 
 
 async def join_fragments(messages: AsyncGenerator[WatchResponse, None]) -> AsyncGenerator[WatchResponse, None]:
-    """Yield the whole answers of one stream, and close it at the end."""
+    """Yield the responses of a stream, reassembling any that were split into fragments. Close the stream at the end."""
     fragments: list[bytes] = []
     async with contextlib.aclosing(messages):
         async for message in messages:
@@ -212,32 +226,43 @@ async def join_fragments(messages: AsyncGenerator[WatchResponse, None]) -> Async
 
 
 def _is_after_takeover(response: WatchResponse, takeover: ChangePosition | None) -> bool:
+    """Return whether a response from a former primary goes past the takeover position, or has no more changes."""
     if takeover is None:
         return False
     return not response.changes or ChangePosition.from_message(response.changes[-1].position) > takeover
 
 
 async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
-    """Yield whole answers until the caller stops, or no node answers within the client's timeout."""
+    """Yield watch responses indefinitely, reopening the stream after transient failures.
+
+    `request.after` is advanced with every response, so a new stream resumes where the previous one stopped. The watch
+    fails if an error is not retryable, if no node responds within the client's timeout, or if too many streams in a
+    row break without making progress.
+    """
     call = rpc.Changes.Watch.with_request(request)
     fruitless_streams = 0
     while True:
         attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
         attempts.pin_to_cluster(request.after.cluster_id)
         responses = join_fragments(calls.stream_with_retries(build_selector(call), request, attempts))
-        answer_count = 0
+        response_count = 0
         try:
             async for response in responses:
-                if _is_after_takeover(response, calls.tracker.takeover_positions.get(attempts.cluster_id)):
-                    # An old primary that is not fenced would continue for ever, with changes that its successor lacks.
+                takeover = calls.tracker.takeover_positions.get(attempts.cluster_id)
+                if _is_after_takeover(response, takeover):
+                    # The response is past the point at which a standby took over, so the new primary does not have
+                    # these changes. Raise ClusterReplaced, because an unfenced old primary would keep streaming.
                     calls.check_not_moved(attempts.cluster_id)
-                answer_count += 1
+                response_count += 1
                 request.after.CopyFrom(response.token)
                 yield response
         except QuiesceError as error:
-            fruitless_streams = 0 if answer_count > 1 else fruitless_streams + 1
-            can_continue = error.retryable or is_outcome_ambiguous(error)
-            if not (answer_count and can_continue and fruitless_streams < _MAX_FRUITLESS_STREAMS):
+            # The first response of a stream never contains changes.
+            made_progress = response_count > 1
+            fruitless_streams = 0 if made_progress else fruitless_streams + 1
+            is_transient = error.retryable or is_outcome_ambiguous(error)
+            # A failure before the first response was already retried by `stream_with_retries`.
+            if response_count == 0 or not is_transient or fruitless_streams >= _MAX_FRUITLESS_STREAMS:
                 raise
         finally:
             await responses.aclose()
@@ -254,12 +279,13 @@ async def stream_events(
 
 
 async def stream_raw_events(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[RawWatchEvent, None]:
-    """Yield the events of a watch, including the reports of progress, without decoding their records."""
+    """Yield the events of a watch, including progress events, without decoding their records."""
     time_ms = 0
     async with contextlib.aclosing(stream_changes(calls, request)) as responses:
         async for response in responses:
             token = WatchToken.from_message(response.token)
-            # If a database is replaced, only the new one gives an event. So each event has a token of its own.
+            # When a database is replaced, the old and the new one change at the same position. Keep only the new
+            # database's change, so that every event has a unique token.
             changes = {ChangePosition.from_message(change.position): change for change in response.changes}
             for position, change in changes.items():
                 yield RawWatchEvent(WatchToken(token.cluster_id, position), change)

@@ -1,11 +1,14 @@
 """Sends writes. Each write is applied exactly once, even if it has to be sent several times.
 
-The cluster keeps the outcome of each write so that it recognises a repeated request. It keeps an outcome until the
-client acknowledges the answer. The client therefore acknowledges the greatest number up to which it has every answer
-(Ongaro, "Consensus: Bridging Theory and Practice", 6.3).
+The client opens a session, and gives each write a sequence number within it. The cluster stores the outcome of each
+write so that it can recognize a retry, and keeps that outcome until the client acknowledges it. With every request, the
+client acknowledges the highest sequence number up to which it has all responses (Ongaro, "Consensus: Bridging Theory
+and Practice", 6.3).
 
-A session belongs to one cluster. A promoted standby has the writes of the old primary, but not its sessions. So a write
-is sent to a new primary only if the old primary has certainly not applied it.
+A write is "open" while it may still take effect, and "settled" once it has been applied or can no longer be applied.
+
+A session belongs to one cluster. A promoted standby has the old primary's writes but not its sessions, so a write is
+sent to a new primary only if it is certain that the old primary did not apply it.
 """
 
 from __future__ import annotations
@@ -58,25 +61,25 @@ class ClientSession:
 
     @property
     def acknowledged_through(self) -> int:
-        """The greatest number up to which no write is open."""
+        """The highest sequence number up to which all writes are settled."""
         return next(iter(self._open_sequences), self._next_sequence) - 1
 
     @property
     def free_slots(self) -> int:
-        """How many more writes may begin.
+        """How many more writes may start.
 
-        This depends on the distance from the oldest open write, not on the number of open writes. The cluster keeps all
-        outcomes after the oldest open write, also those of settled writes.
+        This depends on the distance from the oldest open write rather than on the number of open writes, because the
+        cluster keeps every outcome after the oldest open write, even for writes that are already settled.
         """
         return self._window - (self._next_sequence - 1 - self.acknowledged_through)
 
     def check_cluster(self, required_id: str) -> None:
-        """Raise ClusterReplaced if a write requires another cluster than the session's. An empty id allows any."""
+        """Raise ClusterReplaced if this session does not belong to the required cluster. An empty id allows any."""
         if required_id not in ("", self.cluster_id):
             raise ClusterReplaced(successor_id=self.cluster_id)
 
     def allocate_sequence(self) -> int:
-        """Return the number of a new write. Call this only if `free_slots` is above 0."""
+        """Allocate the sequence number for a new write. `free_slots` must be positive."""
         if self.free_slots <= 0:
             raise AssertionError
         sequence = self._next_sequence
@@ -85,11 +88,11 @@ class ClientSession:
         return sequence
 
     def settle_sequence(self, sequence: int) -> None:
-        """Close a write: the client has its answer, or will not send it again."""
+        """Mark a write as settled: the client received its response, or will not send it again."""
         del self._open_sequences[sequence]
 
 
-# The part of a write's time that is reserved for settling the write if its answer is lost.
+# The fraction of a write's timeout that is reserved for settling it if its response is lost.
 SETTLE_TIME_FRACTION = 0.2
 
 
@@ -103,19 +106,19 @@ class _PendingWrite:
     open: bool = True
 
     def close(self) -> None:
-        """Record that the cluster applies nothing more under this number."""
+        """Record that the cluster will not apply anything further under this sequence number."""
         if self.open:
             self.open = False
             self.session.settle_sequence(self.sequence)
 
 
 class SessionWriter:
-    """The writes of one client, in one session at a time.
+    """Sends all writes of one client, using one session at a time.
 
-    If its answer is lost, a write may still be in a socket, in the queue of a node, or in the log of a former leader.
-    The client then settles it: it sends a request with the same number and without operations. This request returns the
-    answer to the write, or it uses the number up, so that the cluster refuses a delayed copy. No later write or
-    consistent read of this client begins before that.
+    A write whose response is lost may still be in a socket buffer, a node's queue, or a former leader's log. The client
+    settles it by sending an empty request with the same sequence number. That request either returns the stored outcome
+    of the write, or consumes the number so that the cluster rejects a delayed copy. Later writes and consistent reads
+    of this client wait until then.
     """
 
     def __init__(self, calls: CallDispatcher, name: str) -> None:
@@ -123,16 +126,16 @@ class SessionWriter:
         self._client_name = name
         self._session: ClientSession | None = None
         self._open_task: asyncio.Task[QuiesceError | None] | None = None
-        # Writes that wait for a free number, in the order of their arrival.
+        # Writes that are waiting for a free slot in the session window, in arrival order.
         self._waiters: deque[asyncio.Future[None]] = deque()
-        # How many of them were resumed, but have not run yet.
+        # The number of waiters that were woken but have not run yet. One slot is reserved for each of them.
         self._woken_waiters = 0
-        # Numbers that are still open although the call of `write` has ended.
+        # Writes that are still open even though their `write` call has already failed or been cancelled.
         self._abandoned_writes: set[_PendingWrite] = set()
         self._settle_task: asyncio.Task[None] | None = None
         # Why the last attempt to settle them failed.
         self._settle_error: QuiesceError | None = None
-        # The process to which the session belongs.
+        # The process that owns the session, used to detect a fork.
         self._pid = os.getpid()
         calls.connections.call_before_disconnect(self._leave_loop)
 
@@ -148,9 +151,12 @@ class SessionWriter:
         undoes: Iterable[int] = (),
         statement_continues: bool = False,
     ) -> WriteResponse:
-        """Apply a transaction. AsyncDatabase.write describes arguments and errors."""
+        """Apply the operations atomically and exactly once. See AsyncRawClient.write for the arguments.
+
+        If the cluster rejects the write because it is not the primary, wait for a primary and send the write again.
+        """
         call_attempts = self._calls.new_retry_state("the write", Idempotency.IDEMPOTENT, timeout_s)
-        await self.wait_until_settled(call_attempts)
+        await self.wait_for_abandoned_writes(call_attempts)
         request = arguments.build_message(
             WriteRequest,
             database_id=database_id,
@@ -171,25 +177,34 @@ class SessionWriter:
     async def _write_in_session(
         self, request: WriteRequest, call_attempts: RetryState, required_cluster_id: str
     ) -> WriteResponse:
-        """Send a write to the current cluster. `call_attempts.cluster_id` names the cluster that has got it, if any."""
+        """Send a write to the current cluster under a new sequence number, and determine its outcome.
+
+        The cluster deduplicates retries by session and sequence number. If the session has expired and the write was
+        certainly not applied, retry in a new session. If the write may have been applied, use the last part of the
+        timeout (SETTLE_TIME_FRACTION) to ask the cluster for its outcome. If the write may still take effect after
+        that (`pending.open`), or the call is cancelled, a background task keeps asking.
+
+        `call_attempts.cluster_id` is set to the cluster that received the write, or is empty if it was never sent.
+        """
         while True:
             call_attempts.cluster_id = ""
             session = await self._wait_for_session_slot(call_attempts)
             try:
                 session.check_cluster(required_cluster_id)
-                attempts = call_attempts.derive_with_timeout(
-                    call_attempts.check_remaining_s(time.monotonic()) * (1 - SETTLE_TIME_FRACTION)
-                )
+                send_timeout_s = call_attempts.check_remaining_s(time.monotonic()) * (1 - SETTLE_TIME_FRACTION)
+                attempts = call_attempts.derive_with_timeout(send_timeout_s)
             except QuiesceError:
-                # Another write can have its number.
+                # Pass the unused slot on to another write.
                 self._wake_waiting_writes()
                 raise
+
             call_attempts.cluster_id = session.cluster_id
             attempts.pin_to_cluster(session.cluster_id)
             pending = _PendingWrite(session, session.allocate_sequence(), request.database)
             request.session_id = session.session_id
             request.sequence = pending.sequence
             request.acknowledged_through = session.acknowledged_through
+
             try:
                 response = await self._calls.call_with_retries(
                     lambda node: node.write, request, attempts, target=RoutingTarget.LEADER
@@ -212,18 +227,22 @@ class SessionWriter:
                 return await self._resolve_write_outcome(pending, call_attempts)
             finally:
                 if pending.open:
-                    # The caller has received OutcomeUnknown, or has cancelled the call.
+                    # The call is failing with OutcomeUnknown, or was cancelled.
                     self._abandoned_writes.add(pending)
                     if not self._calls.connections.is_closed:
                         self._start_settle_task()
                 self._wake_waiting_writes()
 
-    async def wait_until_settled(self, attempts: RetryState) -> None:
-        """Wait until every earlier write of this client is settled, so that none can take effect later.
+    async def wait_for_abandoned_writes(self, attempts: RetryState) -> None:
+        """Wait until no abandoned write can still take effect, so that none is applied after the caller's request.
+
+        A write is abandoned if its call failed or was cancelled before the outcome was known. A background task
+        settles each one: the cluster either reports its outcome or guarantees never to apply it. Writes whose calls
+        are still running are not awaited. `attempts` provides the caller's deadline.
 
         Raises:
-            EarlierWriteOpen: a write could not be settled within the time of the call.
-            NotAuthenticated, WrongCluster: the cluster refuses all calls of this client.
+            EarlierWriteOpen: a write could not be settled before the call timed out.
+            NotAuthenticated, WrongCluster: the cluster rejects all calls from this client.
         """
         self._drop_inherited_session()
         while self._abandoned_writes:
@@ -235,20 +254,23 @@ class SessionWriter:
             settle_task = self._start_settle_task()
             await asyncio.wait({settle_task}, timeout=remaining_s)
             self._calls.connections.check_usable()
-            if settle_task.done():
-                settle_task.result()
-                refusal = self._settle_error.__cause__ if isinstance(self._settle_error, FailedAfterChange) else None
-                if isinstance(refusal, QuiesceError):
-                    # Further attempts would be refused too.
-                    if isinstance(refusal, NotAuthenticated | WrongCluster):
-                        raise refusal.kind(**refusal.fields)
-                    seconds = f"{time.monotonic() - attempts.started_s:.3g}"
-                    raise reasons.earlier_write_open(seconds=seconds, detail=refusal.message())
+            if not settle_task.done():
+                continue
+
+            # Propagate any unexpected exception from the task.
+            settle_task.result()
+            # FailedAfterChange means that the settle request itself was rejected, so waiting longer would not help.
+            refusal = self._settle_error.__cause__ if isinstance(self._settle_error, FailedAfterChange) else None
+            if isinstance(refusal, NotAuthenticated | WrongCluster):
+                raise refusal.kind(**refusal.fields)
+            if isinstance(refusal, QuiesceError):
+                seconds = f"{time.monotonic() - attempts.started_s:.3g}"
+                raise reasons.earlier_write_open(seconds=seconds, detail=refusal.message())
 
     def _drop_inherited_session(self) -> None:
         """After a fork, leave the session and its open writes to the parent.
 
-        If two processes used the same sequence number, the cluster would take the second write for a retry of the
+        If two processes used the same sequence number, the cluster would mistake the second write for a retry of the
         first, and acknowledge it without applying it.
         """
         if self._pid != os.getpid():
@@ -262,31 +284,32 @@ class SessionWriter:
         self._open_task = None
         self._settle_task = None
         if self._waiters:
-            # Writes that wait for a sequence number must learn that the client is closed.
+            # Wake the writes that are waiting for a slot, so that they notice that the client is closed.
             self._session = None
             self._wake_waiting_writes()
 
     async def _resolve_write_outcome(self, pending: _PendingWrite, call_attempts: RetryState) -> WriteResponse:
-        """Settle a write in the rest of its time, and return its answer.
+        """Use the rest of the call's timeout to settle a write, and return its response if it was applied.
 
         Raises:
-            OutcomeUnknown: the write may have been applied. If its number is still open, it may also be applied later.
-            QuiesceError: the write was refused, or was not applied and never will be.
+            OutcomeUnknown: the write may have been applied. If it is still open, it may also be applied later.
+            QuiesceError: the write was rejected, or was not applied and never will be.
         """
-        response = await self._settle_write(
-            pending,
-            call_attempts.derive_with_timeout(call_attempts.started_s + call_attempts.timeout_s - time.monotonic()),
-        )
+        remaining_s = call_attempts.started_s + call_attempts.timeout_s - time.monotonic()
+        response = await self._settle_write(pending, call_attempts.derive_with_timeout(remaining_s))
         if response.written:
             return response
         raise call_attempts.build_timeout_error()
 
     async def _settle_write(self, pending: _PendingWrite, attempts: RetryState) -> WriteResponse:
-        """Close a number, and return the answer to its write. The answer has no records if nothing was applied.
+        """Find out what happened to a write, by sending an empty request with the same sequence number.
+
+        If the write was applied, the cluster returns its stored response. If it never arrived, the response contains no
+        records, and the cluster rejects any delayed copy. `pending` is closed unless the write may still take effect.
 
         Raises:
-            OutcomeUnknown: the cluster did not answer, refused to answer, has deleted the outcome, or was replaced.
-            QuiesceError: the error with which the write was refused.
+            OutcomeUnknown: the cluster did not respond, rejected this request, discarded the outcome, or was replaced.
+            QuiesceError: the error that the original write failed with.
         """
         session = pending.session
         attempts.pin_to_cluster(session.cluster_id)
@@ -304,32 +327,36 @@ class SessionWriter:
             if is_error(call_error, reasons.session_expired, reasons.outcome_forgotten):
                 pending.close()
                 raise OutcomeUnknown(detail=call_error.message()) from None
-            error = (
-                cast("QuiesceError", call_error.__cause__) if isinstance(call_error, FailedAfterChange) else call_error
-            )
+
+            error = call_error
+            if isinstance(call_error, FailedAfterChange):
+                error = cast("QuiesceError", call_error.__cause__)
             if error.fields.pop(FINAL_OUTCOME_FIELD, None):
+                # This error is the stored outcome of the original write.
                 pending.close()
                 raise error from None
             if session.cluster_id in self._calls.tracker.former_ids:
-                # The new primary takes no more changes from the old one, so a read there is final.
+                # The new primary accepts no more changes from the old one, so the write cannot appear there later.
                 pending.close()
-                raise OutcomeUnknown(detail="another cluster has become the primary meanwhile") from None
+                raise OutcomeUnknown(detail="another cluster became the primary in the meantime") from None
             if error.retryable or is_outcome_ambiguous(error):
                 attempts.maybe_applied = True
                 raise attempts.build_timeout_error() from None
-            # The error is about this request and not about the write, so the number stays open.
+            # The error concerns the settle request rather than the write, so the write remains open.
             raise FailedAfterChange(change=LOST_ATTEMPT, cause=error.message()) from error
         pending.close()
         return response
 
     def _start_settle_task(self) -> asyncio.Task[None]:
-        """Return the task that settles the open numbers. Concurrent callers share one task."""
+        """Start the task that settles abandoned writes, unless it is already running, and return it."""
         self._calls.connections.bind_to_loop()
         if self._settle_task is None or self._settle_task.done():
             self._settle_task = asyncio.create_task(self._settle_abandoned_writes())
         return self._settle_task
 
     async def _settle_abandoned_writes(self) -> None:
+        """Try once to settle each abandoned write, including writes that are abandoned in the meantime."""
+
         async def try_settle_write(pending: _PendingWrite) -> None:
             try:
                 await self._settle_write(
@@ -349,13 +376,23 @@ class SessionWriter:
             self._settle_error = None
 
     async def _wait_for_session_slot(self, attempts: RetryState) -> ClientSession:
-        """Return the session as soon as it accepts another write."""
+        """Wait until the session can accept another write, and return the session. Open one if necessary.
+
+        A session has SESSION_WINDOW slots for writes in flight. Waiting writes are woken in arrival order.
+        `_woken_waiters` counts those that were woken but have not run yet, so that a new write cannot take their
+        slots. If no slot becomes free before the timeout, raise NodeOverloaded.
+        """
+        # A session does not survive a switch to a new primary cluster.
         if self._session is not None and self._session.cluster_id in self._calls.tracker.former_ids:
             self._session = None
-        while (session := self._session) is None or session.free_slots <= self._woken_waiters:
+        while True:
+            session = self._session
             if session is None:
                 await self._wait_for_session(attempts)
                 continue
+            if session.free_slots > self._woken_waiters:
+                return session
+
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiters.append(waiter)
             try:
@@ -365,19 +402,18 @@ class SessionWriter:
                 if waiter in self._waiters:
                     self._waiters.remove(waiter)
                 elif not waiter.cancelled():
-                    # It was resumed at the same moment. So another write can have its number.
+                    # This waiter was woken just as it gave up, so pass its slot on to another write.
                     self._woken_waiters -= 1
                     self._wake_waiting_writes()
                 if isinstance(error, TimeoutError):
                     raise reasons.node_overloaded(
-                        node_id="(this client)", detail=f"{SESSION_WINDOW} writes are open", retry_ms=100
+                        node_id="(this client)", detail=f"{SESSION_WINDOW} writes are in flight", retry_ms=100
                     ) from None
                 raise
             self._woken_waiters -= 1
-        return session
 
     def _wake_waiting_writes(self) -> None:
-        """Resume as many waiting writes as the session accepts."""
+        """Wake one waiting write for each free slot that is not already reserved."""
         free_slots = (SESSION_WINDOW if self._session is None else self._session.free_slots) - self._woken_waiters
         while self._waiters and free_slots > 0:
             waiter = self._waiters.popleft()
@@ -387,25 +423,27 @@ class SessionWriter:
                 free_slots -= 1
 
     async def _wait_for_session(self, attempts: RetryState) -> None:
-        """Wait until there is a session. Writes that begin together share one."""
+        """Wait for one attempt to open a session, which concurrent writes share. The caller checks for the session."""
         self._calls.connections.bind_to_loop()
         if self._open_task is None or self._open_task.done():
             self._open_task = asyncio.create_task(self._open_session())
         open_task = self._open_task
         await asyncio.wait({open_task}, timeout=attempts.check_remaining_s(time.monotonic()))
         self._calls.connections.check_usable()
-        if open_task.done() and (error := open_task.result()) is not None:
+        error = open_task.result() if open_task.done() else None
+        if error is not None:
             if not isinstance(error, NoAnswer):
                 raise error
             attempts.contacted.update(dict.fromkeys(error.fields["addresses"].split(", ")))
             attempts.last_error = error
-            # A write with a longer timeout than the client's has time for another attempt.
+            # Try again only if the write has more than the client's default timeout left.
             if attempts.check_remaining_s(time.monotonic()) <= self._calls.timeout_s:
                 raise attempts.build_timeout_error(time.monotonic() - attempts.started_s)
 
     async def _open_session(self) -> QuiesceError | None:
-        # A repeated request may open a second session. It is never used, and it expires. These attempts get less time
-        # than a write, so that a write that waits for them can report why there is no session.
+        """Open a new session. Return an error instead of raising it, because several writes wait for this task."""
+        # A retry may open a second session, which is harmless: it is never used, and expires. The timeout is shorter
+        # than a write's, so that a waiting write can still report why no session could be opened.
         attempts = self._calls.new_retry_state(
             "opening a session", Idempotency.READ_ONLY, self._calls.timeout_s * (1 - SETTLE_TIME_FRACTION)
         )
@@ -424,29 +462,33 @@ def check_batch(operations: Sequence[Operation]) -> None:
     """Check a batch against the limits of docs/limits.md.
 
     Raises:
-        InvalidRequest: the batch is empty, or has an item that is no operation.
+        InvalidRequest: the batch is empty, or contains an item that is not an operation.
         RecordTooLarge, BatchTooLarge: a limit is exceeded.
     """
     unchecked: Sequence[object] = operations
     for index, operation in enumerate(unchecked):
         if not isinstance(operation, Operation):
-            expected = "an operation, which `create`, `update` or `delete` returns"
+            expected = "an operation returned by `create`, `update` or `delete`"
             raise arguments.build_argument_error(f"operations[{index}]", expected, operation)
     if not operations:
         raise InvalidRequest(detail="the write has no operations")
     if (count := count_operations(operations)) > BATCH_OPERATIONS:
         raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="operations")
-    total_bytes = 0
+
+    # The limits apply to record bodies. The message size is a cheap upper bound, so the bodies are measured only when
+    # the message size exceeds a limit.
+    total_message_bytes = 0
     for operation in operations:
-        # The size of the whole message is fast to compute. The bodies are measured only if it is above the limit.
-        total_bytes += (size_bytes := operation.ByteSize())
-        if size_bytes > RECORD_BYTES and (size_bytes := max(_measure_body_sizes(operation), default=0)) > RECORD_BYTES:
-            raise reasons.record_too_large(size=size_bytes, limit=RECORD_BYTES)
-    if (
-        total_bytes > BATCH_BYTES
-        and (total_bytes := sum(sum(_measure_body_sizes(operation)) for operation in operations)) > BATCH_BYTES
-    ):
-        raise BatchTooLarge(size=total_bytes, limit=BATCH_BYTES, unit="bytes")
+        message_bytes = operation.ByteSize()
+        total_message_bytes += message_bytes
+        if message_bytes > RECORD_BYTES:
+            largest_body_bytes = max(_measure_body_sizes(operation), default=0)
+            if largest_body_bytes > RECORD_BYTES:
+                raise reasons.record_too_large(size=largest_body_bytes, limit=RECORD_BYTES)
+    if total_message_bytes > BATCH_BYTES:
+        total_body_bytes = sum(sum(_measure_body_sizes(operation)) for operation in operations)
+        if total_body_bytes > BATCH_BYTES:
+            raise BatchTooLarge(size=total_body_bytes, limit=BATCH_BYTES, unit="bytes")
 
 
 def _measure_body_sizes(operation: Operation) -> Sequence[int]:

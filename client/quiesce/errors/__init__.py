@@ -1,7 +1,8 @@
-"""The errors that programs handle: their messages, gRPC statuses and exit codes.
+"""The exception classes that applications catch, with their messages, gRPC statuses and exit codes.
 
-The `template` of a class is its message; names in braces are its fields. All other errors are rows in
-`quiesce.reasons`, and each row raises one of these classes. Messages are never docstrings, which `python -OO` removes.
+The `template` of a class is its message, and the names in braces are its fields. Most errors are instead defined in
+`quiesce.reasons`, and are raised as instances of these classes. Docstrings are never used as messages, because
+`python -OO` removes them.
 """
 
 from quiesce.errors.base import *

@@ -1,4 +1,9 @@
-"""What all errors share: the base class, gRPC statuses, exit codes, and the formatting of messages."""
+"""The base class of all errors, gRPC status codes, exit codes, and message formatting.
+
+An error consists of a reason, such as UNKNOWN_DATABASE, and string fields, such as the database name. The receiver
+rebuilds the exception and its message from these two. Each reason is defined by an *error kind*: either an exception
+class with a message template, or a `Reason` object in `quiesce.reasons`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from quiesce.text import format_duration
 
 
 class Status(enum.IntEnum):
-    """The status codes of gRPC. They are not taken from `grpc`: its import takes longer than the start of a worker."""
+    """The gRPC status codes. They are duplicated here because importing `grpc` takes longer than starting a worker."""
 
     CANCELLED = 1
     UNKNOWN = 2
@@ -35,32 +40,32 @@ class Status(enum.IntEnum):
 
 
 class ExitCode(enum.IntEnum):
-    """What a script or a service manager can do about an error. The exact error is `reason` in the JSON output."""
+    """Exit codes for scripts and service managers. For the exact error, see `reason` in the JSON output."""
 
     SUCCESS = 0, "Success."
     UNEXPECTED = 1, "Unexpected error."
-    INVALID = 2, "Wrong usage, or invalid input. Correct it."
-    NOT_FOUND = 3, "The named thing does not exist."
-    REFUSED = 4, "The present state does not allow the operation, or another change was faster."
-    UNAVAILABLE = 5, "The cluster or coordinator cannot be reached, or is overloaded. Try again."
-    UNKNOWN_OUTCOME = 6, "The change may have been applied, completely or in part. Check before you repeat it."
-    LIMIT = 7, "There is not enough free space, or a limit is exceeded."
+    INVALID = 2, "Incorrect usage or invalid input."
+    NOT_FOUND = 3, "The specified resource does not exist."
+    REFUSED = 4, "Access was denied, a precondition failed, or the data was modified concurrently."
+    UNAVAILABLE = 5, "The cluster or coordinator is unreachable or overloaded. Try again."
+    UNKNOWN_OUTCOME = 6, "The change may have been fully or partially applied. Check the result before you retry."
+    LIMIT = 7, "There is not enough free space, or a limit was exceeded."
     DAMAGED = 8, "Damaged data was found."
     ATTENTION = 9, "The command succeeded, but the cluster needs attention."
-    FINAL = 10, "Do not restart this daemon: an operator must act first."
-    DIFFERENT = 11, "The compared things differ."
+    FINAL = 10, "Do not restart this daemon until an operator has fixed the problem."
+    DIFFERENT = 11, "The comparison found differences."
 
     meaning: str
 
     def __new__(cls, code: int, meaning: str) -> ExitCode:
-        """Create a code with its meaning."""
-        created = int.__new__(cls, code)
-        created._value_ = code
-        created.meaning = meaning
-        return created
+        """Create an enum member from its number and description."""
+        member = int.__new__(cls, code)
+        member._value_ = code
+        member.meaning = meaning
+        return member
 
 
-# An error has the exit code of its status, unless it names another one.
+# The default exit code for each status. An error kind can override it.
 EXIT_CODES = {
     Status.INTERNAL: ExitCode.UNEXPECTED,
     Status.INVALID_ARGUMENT: ExitCode.INVALID,
@@ -81,22 +86,23 @@ EXIT_CODES = {
 
 
 class Scope(enum.Enum):
-    """What an error is about. Code decides by this field, never by exit codes or texts."""
+    """Where the cause of an error lies. Error handling must test the scope, never the exit code or the message."""
 
-    # The request, or the data that it names: every replica gets the same result.
+    # The request, or the data that it references. Every replica gets the same result.
     COMMAND = "command"
-    # One node: its disk, its store, its start. A node that meets one while it applies the log stops.
+    # One node's disk, store or startup. A node stops if it gets such an error while applying the log.
     NODE = "node"
-    # The connection to the cluster, or the cluster's ability to answer.
+    # The connection to the cluster, or the cluster's availability.
     CLUSTER = "cluster"
 
 
-# The field that marks the error of a settling request as the final outcome of its write. See `WriteRequest`.
+# After a lost response, a client asks for the outcome of its write (see "settle" in `WriteRequest`). This error field
+# means that the original write failed, and not just the follow-up request.
 FINAL_OUTCOME_FIELD = "final_outcome"
 
 
 class QuiesceError(Exception):
-    """The base class of all errors. `reason` identifies the exact error, and `fields` has its values.
+    """The base class of all errors. `reason` identifies the exact error, and `fields` contains its details.
 
     Errors can be copied and pickled, so the workers of a process pool can raise them.
 
@@ -110,15 +116,15 @@ class QuiesceError(Exception):
 
     # Tracebacks show the name under which a program imports the class.
     __module__ = "quiesce.errors"
-    # What the command prints, and what travels in google.rpc.ErrorInfo.
+    # The command line prints `name`. `reason` is sent in google.rpc.ErrorInfo.
     name: str = "QuiesceError"
     reason: str = "QUIESCE_ERROR"
-    # The message with its fields still in braces.
+    # The message, with a placeholder in braces for each field.
     template: str = "Unexpected error: {detail}."
     exit_code: ExitCode = ExitCode.UNEXPECTED
     scope: Scope = Scope.COMMAND
     status: Status = Status.INTERNAL
-    # True: nothing of the request has happened, and the same request may succeed on another node or later.
+    # If true, the request had no effect, and may succeed if it is retried later or on another node.
     retryable: bool = False
 
     def __init_subclass__(
@@ -129,36 +135,43 @@ class QuiesceError(Exception):
         scope: Scope | None = None,
         retryable: bool | None = None,
     ) -> None:
-        """Set the attributes of an error from the arguments of its class statement. The others are inherited."""
-        exit_code = exit_code or (EXIT_CODES[status] if status else None)
+        """Register an error class. Keyword arguments in its class statement override the inherited attributes."""
+        if status and not exit_code:
+            exit_code = EXIT_CODES[status]
         overrides = {"status": status, "exit_code": exit_code, "scope": scope, "retryable": retryable}
         for name, value in overrides.items():
             if value is not None:
                 setattr(cls, name, value)
+
         cls.name = cls.__name__
-        cls.reason = "".join("_" + c if c.isupper() and i else c for i, c in enumerate(cls.name)).upper()
-        # A subclass in an application is no part of the protocol, and must not replace the error of the same name.
+        # UnknownDatabase becomes UNKNOWN_DATABASE.
+        separated_name = cls.name[0] + "".join(f"_{char}" if char.isupper() else char for char in cls.name[1:])
+        cls.reason = separated_name.upper()
+
+        # An application's subclass is not part of the protocol, and must not replace our error of the same name.
         if cls.__module__.startswith("quiesce.errors."):
             cls.__module__ = QuiesceError.__module__
             if "template" in vars(cls):
                 ERROR_KINDS[cls.reason] = cls
 
-    def __init__(self, row: Reason[..., QuiesceError] | None = None, /, **fields: object) -> None:
-        own_kind = ERROR_KINDS.get(self.reason)
-        if row is None and isinstance(own_kind, Reason) and own_kind.error_class is type(self):
-            # A class of `specific.py` was called directly, for example by a mock in an application's tests.
-            row = own_kind
-        # The row or the class that has built this error.
-        self.kind: ErrorKind = row or type(self)
-        if row is not None:
-            self.name = row.name
-            self.reason = row.reason
-            self.template = row.template
-            self.status = row.status
-            self.exit_code = row.exit_code
-            self.scope = row.scope
-            self.retryable = row.retryable
-        # A field whose value is None is unknown: it is absent, and the message says so.
+    def __init__(self, definition: Reason[..., QuiesceError] | None = None, /, **fields: object) -> None:
+        registered_kind = ERROR_KINDS.get(self.reason)
+        if definition is None and isinstance(registered_kind, Reason) and registered_kind.error_class is type(self):
+            # A class from `specific.py` was instantiated directly, for example by a mock in an application's tests.
+            definition = registered_kind
+
+        # The `Reason` or the class that defines this error.
+        self.kind: ErrorKind = definition or type(self)
+        if definition is not None:
+            self.name = definition.name
+            self.reason = definition.reason
+            self.template = definition.template
+            self.status = definition.status
+            self.exit_code = definition.exit_code
+            self.scope = definition.scope
+            self.retryable = definition.retryable
+
+        # A field whose value is None is omitted, and appears as "unknown" in the message.
         self.fields = {name: str(value) for name, value in fields.items() if value is not None}
         super().__init__(self.message())
 
@@ -168,14 +181,14 @@ class QuiesceError(Exception):
 
     def message(self) -> str:
         """Return the message with the fields filled in."""
-        return _Message().vformat(self.template, (), self.fields)
+        return _MessageFormatter().vformat(self.template, (), self.fields)
 
     def describe_as_cause(self) -> str:
-        """Return the message for an operation whose earlier steps have changed something, and so must not deny it."""
+        """Return the message without "Nothing was changed", for an operation whose earlier steps did make changes."""
         return self.message().replace(" Nothing was changed.", "")
 
     def replace_in_fields(self, old: str, new: str) -> QuiesceError:
-        """Return a copy with a text replaced, for example a temporary path that means nothing to the user."""
+        """Return a copy with a substring replaced in all fields, for example to hide a temporary path from the user."""
         return self.kind(**{name: text.replace(old, new) for name, text in self.fields.items()})
 
 
@@ -190,13 +203,13 @@ _Error_co = TypeVar("_Error_co", bound=QuiesceError, covariant=True)
 
 @dataclass(frozen=True, eq=False)
 class Reason(Generic[_Fields, _Error_co]):
-    """A row of `quiesce.reasons`. It has the attributes of an error class, and a call of it builds the error."""
+    """An error definition in `quiesce.reasons`. Like an error class, it is called with fields to create the error."""
 
     error_class: type[_Error_co]
     name: str
     reason: str
     template: str
-    # The end of the template, which says what to do.
+    # The last part of the template, which tells the user what to do.
     remedy: str
     status: Status
     exit_code: ExitCode
@@ -208,26 +221,26 @@ class Reason(Generic[_Fields, _Error_co]):
         return self.error_class(self, **fields)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Rows are compared by identity, so they are pickled by name, like classes.
+        # Reasons are compared by identity, so they are pickled by name, like classes.
         import pkgutil
 
         return pkgutil.resolve_name, (f"quiesce.reasons:{self.reason.lower()}",)
 
 
 ErrorKind: TypeAlias = "type[QuiesceError] | Reason[..., QuiesceError]"
-# By reason. It is complete only after the import of `quiesce.reasons`, so use the functions of that module.
+# Maps each reason to its kind. It is incomplete until `quiesce.reasons` is imported, so use that module's functions.
 ERROR_KINDS: dict[str, ErrorKind] = {QuiesceError.reason: QuiesceError}
 
 
 def is_error(error: object, *kinds: ErrorKind) -> TypeGuard[QuiesceError]:
-    """Return whether an error has one of these classes or rows, like `isinstance`."""
+    """Return whether an error matches one of the given classes or reasons, like `isinstance`."""
     return isinstance(error, QuiesceError) and any(
         error.kind is kind if isinstance(kind, Reason) else isinstance(error, kind) for kind in kinds
     )
 
 
 class suppress_errors(contextlib.AbstractContextManager[None]):  # noqa: N801 - it is used like a function
-    """Ignores the errors of these classes or rows, like `contextlib.suppress`."""
+    """Ignores errors that match the given classes or reasons, like `contextlib.suppress`."""
 
     def __init__(self, *kinds: ErrorKind) -> None:
         self._kinds = kinds
@@ -237,15 +250,15 @@ class suppress_errors(contextlib.AbstractContextManager[None]):  # noqa: N801 - 
         return is_error(error, *self._kinds)
 
 
-class _Message(string.Formatter):
-    """Fills the fields into a message. `{seconds:duration}` becomes `3 min 20 s`; `{path:shell}` is quoted."""
+class _MessageFormatter(string.Formatter):
+    """Fills in a message template. `{seconds:duration}` becomes `3 min 20 s`, and `{path:shell}` is shell-quoted."""
 
     def get_value(self, key: int | str, _args: Sequence[object], fields: Mapping[str, Any]) -> object:
         return fields.get(str(key), "unknown")
 
-    def format_field(self, value: object, form: str) -> str:
-        if form == "duration":
-            # Another program may have sent the error.
+    def format_field(self, value: object, format_spec: str) -> str:
+        if format_spec == "duration":
+            # The value may not be a valid number if another program sent the error.
             with contextlib.suppress(ValueError, OverflowError):
                 return format_duration(float(str(value)))
-        return shlex.quote(str(value)) if form == "shell" else str(value)
+        return shlex.quote(str(value)) if format_spec == "shell" else str(value)

@@ -1,4 +1,4 @@
-"""The errors that are raised in many places, or that several rows of `quiesce.reasons` share."""
+"""Error classes that are raised in many places, or that are shared by several definitions in `quiesce.reasons`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quiesce.text import format_time
 class NotApplied(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The base class of errors which guarantee that the request changed nothing, and will change nothing later."""
 
-    template = "Nothing of the request was applied, and it will not be applied later: {detail}."
+    template = "The request was not applied, and will not be applied later: {detail}."
 
 
 # --- users and their rights
@@ -23,8 +23,7 @@ class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
     """Authentication failed: the token is missing, invalid, expired or revoked."""
 
     template = (
-        "The cluster does not know who calls: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a "
-        "token."
+        "Authentication failed: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a valid token."
     )
 
 
@@ -32,8 +31,8 @@ class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
     """Permission denied: the roles of the user do not include the necessary right."""
 
     template = (
-        "User `{user}` lacks the right {right}. An administrator can change the roles of the user: see `quiesce users "
-        "update --help`."
+        "Permission denied: user `{user}` needs the access right {right}. Ask an administrator to grant it: see "
+        "`quiesce users update --help`."
     )
 
 
@@ -44,11 +43,11 @@ class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, 
     """No server could be reached."""
 
     template = (
-        "No answer from {addresses} within {seconds:duration}: {detail}. Check that the cluster is running and that "
+        "No response from {addresses} within {seconds:duration}: {detail}. Check that the cluster is running and that "
         "the address is correct."
     )
 
-    # True: there was no connection, so the request certainly did not reach a node.
+    # If true, no connection was established, so the request cannot have reached a node.
     never_sent: bool = False
 
 
@@ -59,11 +58,11 @@ class DeadlineExceeded(QuiesceError, status=Status.DEADLINE_EXCEEDED, scope=Scop
 
 
 class NoAnswer(Unavailable, DeadlineExceeded, NotApplied):
-    """No server answered within the timeout, and the request certainly changed nothing."""
+    """No server responded within the timeout, and the request is guaranteed to have had no effect."""
 
     template = (
-        "No answer from {addresses} within {seconds:duration}: {detail}. Nothing was changed, and nothing will be "
-        "changed later. Check that the cluster is running and that the address is correct."
+        "No response from {addresses} within {seconds:duration}: {detail}. The request was not applied, and will not "
+        "be applied later. Check that the cluster is running and that the address is correct."
     )
 
 
@@ -76,51 +75,45 @@ class NotLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retr
 class OutOfService(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
     """A node does not serve clients, for example because it is drained. The client retries on another node."""
 
-    template = "Node {node_id} is not serving clients ({detail}). Ask {others}."
+    template = "Node {node_id} is not serving clients ({detail}). Send the request to {others}."
 
 
 class NoLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
     """The cluster is electing a leader, or has lost its quorum."""
 
-    template = (
-        "The cluster has no leader. Check that a majority of its nodes is running and that these nodes can reach each "
-        "other."
-    )
+    template = "The cluster has no leader. Check that a majority of the nodes are running and can reach each other."
 
 
 class OutcomeUnknown(QuiesceError, status=Status.UNKNOWN, scope=Scope.CLUSTER):
     """The client could not find out whether a change was applied. Check the result before you retry."""
 
     template = (
-        "The response was lost ({detail}). The change may or may not have been applied. Check the result before you "
-        "repeat the request. After a write, read with the same client: the read waits until the write can no longer "
-        "take effect."
+        "The response was lost ({detail}). The change may or may not have been applied, so check the result before you "
+        "retry. Use the same client to read the data, because it waits for its pending writes before reading."
     )
 
 
 class FailedAfterChange(OutcomeUnknown):
     """An operation of several steps failed after one of them had changed something."""
 
-    template = (
-        '{change}. A later step failed with this error: "{cause}" Check the result before you repeat the request.'
-    )
+    template = '{change}. A later step failed with this error: "{cause}" Check the result before you retry.'
 
 
 def denies_change(error: QuiesceError) -> bool:
-    """Return whether an error tells the caller that nothing was changed, or that it may repeat the request."""
+    """Return whether an error guarantees that nothing was changed, or that the request is safe to retry."""
     return isinstance(error, NotApplied) or error.retryable
 
 
 @contextlib.contextmanager
 def wrap_errors_after_change(change: str, *, has_changed: bool = True) -> Iterator[None]:
-    """Run the steps that follow a change. Their errors must not tell the caller that nothing was changed.
+    """Wrap the steps that follow a change, so that their errors do not falsely claim that nothing was changed.
 
     Args:
-        change: a sentence that says what was, or may have been, changed.
-        has_changed: False: there was no such change, and errors pass.
+        change: a sentence that describes what was, or may have been, changed.
+        has_changed: if false, no change was made, and errors propagate as they are.
 
     Raises:
-        FailedAfterChange: a step raised an error that denies any change. This error is the `__cause__`.
+        FailedAfterChange: a step raised an error that claims that nothing was changed. That error is the `__cause__`.
     """
     try:
         yield
@@ -134,9 +127,9 @@ class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CL
     """The server belongs to a different cluster than the one that this client has used before."""
 
     template = (
-        "This is cluster {actual}, not {expected}. The address belongs to another cluster, or the cluster was "
-        "restored from a snapshot or installed again. To use this cluster, restart the coordinator or program that "
-        "expects the other one."
+        "Connected to cluster {actual}, but expected cluster {expected}. Either the address is wrong, or the cluster "
+        "got a new id because it was restored or reinstalled. If this is the correct cluster, restart the application "
+        "or coordinator that still expects the old id."
     )
 
 
@@ -144,9 +137,9 @@ class ClusterReplaced(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope
     """The cluster is no longer the primary, because its standby was promoted."""
 
     template = (
-        "This cluster is out of date, because cluster {successor_id} is the primary now. Repeat the request there, "
-        "and begin a watch again with a scan. A client that has the addresses of both sites finds the new primary by "
-        "itself."
+        "This cluster is no longer the primary: cluster {successor_id} has taken over. Retry the request on the new "
+        "primary. If you were watching for changes, scan the data again and start a new watch. Clients that are "
+        "configured with the addresses of both sites switch over automatically."
     )
 
 
@@ -160,8 +153,8 @@ class ClientClosed(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The client was closed before or during the call."""
 
     template = (
-        "The client is closed. Create a new client. A change that was in progress during `close()` may have been "
-        "applied, and a job that has started continues."
+        "The client is closed. Create a new client. A write that was in progress during `close()` may have been "
+        "applied, and jobs that were already started keep running."
     )
 
 
@@ -169,9 +162,10 @@ class UnsafeFork(NotApplied, status=Status.FAILED_PRECONDITION):
     """No client works in this process, because it was forked while gRPC was busy."""
 
     template = (
-        "This process cannot use gRPC, because it was forked while process {parent_pid} was using it. Before the fork, "
-        "finish all calls, iterators, transactions and jobs, and close asynchronous clients and other gRPC channels. "
-        'Or start workers with `multiprocessing.get_context("spawn")`, or run the web server without `--preload`.'
+        "This process cannot use gRPC, because it was forked while process {parent_pid} was using gRPC. Before "
+        "forking, finish all calls, iterators, transactions and jobs, and close asynchronous clients and other gRPC "
+        'channels. Alternatively, start workers with `multiprocessing.get_context("spawn")`, or run your web server '
+        "without `--preload`."
     )
 
 
@@ -181,7 +175,7 @@ class UnsafeFork(NotApplied, status=Status.FAILED_PRECONDITION):
 class UnknownDatabase(NotApplied, status=Status.NOT_FOUND):
     """The database does not exist."""
 
-    template = "There is no database `{database}`. `quiesce databases` lists all databases."
+    template = "There is no database `{database}`. Run `quiesce databases` to list the databases."
 
 
 class DatabaseExists(NotApplied, status=Status.ALREADY_EXISTS):
@@ -194,8 +188,8 @@ class UnknownClass(NotApplied, status=Status.NOT_FOUND):
     """The database has no class with this name."""
 
     template = (
-        "There is no class `{class_name}` in database `{database}`. `quiesce databases show {database:shell}` lists "
-        "them."
+        "There is no class `{class_name}` in database `{database}`. Run `quiesce databases show {database:shell}` to "
+        "list the classes."
     )
 
 
@@ -208,22 +202,28 @@ class UnknownRecord(NotApplied, status=Status.NOT_FOUND):
 class StaleVersion(NotApplied, status=Status.ABORTED):
     """A record was modified concurrently. Read it again, and retry."""
 
-    template = "Record {rid} is at version {actual}, not {expected}: another request changed it. Read the record again."
+    template = (
+        "Record {rid} was modified concurrently: it is at version {actual}, not {expected}. Read the record again and "
+        "retry."
+    )
 
 
 class DuplicateKey(NotApplied, status=Status.ALREADY_EXISTS):
     """A write would violate a unique index. `fields["rid"]` is the id of the record that has the key."""
 
     template = (
-        "Key {key} of the unique index `{index}` belongs to record {rid}, so it cannot belong to {other}. Nothing of "
-        "the batch was applied."
+        "Duplicate key {key} in unique index `{index}`: {other} conflicts with record {rid}, which already uses this "
+        "key. The batch was not applied."
     )
 
 
 class BatchTooLarge(NotApplied, status=Status.INVALID_ARGUMENT, exit_code=ExitCode.LIMIT):
-    """A write or a transaction has too many operations or bytes."""
+    """A write or a transaction exceeds the limit on operations or bytes."""
 
-    template = "The batch has {size} {unit}, and the limit is {limit} {unit}. Split the batch or the transaction."
+    template = (
+        "The batch is too large: it contains {size} {unit}, and the limit is {limit}. Split it into smaller batches or "
+        "transactions."
+    )
 
 
 class InvalidDocument(NotApplied, status=Status.INVALID_ARGUMENT):
@@ -235,7 +235,9 @@ class InvalidDocument(NotApplied, status=Status.INVALID_ARGUMENT):
 class ConstraintViolated(NotApplied, status=Status.INVALID_ARGUMENT):
     """A value violates the type or a constraint of its property."""
 
-    template = "Property `{property}` of class `{class_name}`: {detail}. Nothing of the batch was applied."
+    template = (
+        "Constraint violation on property `{property}` of class `{class_name}`: {detail}. The batch was not applied."
+    )
 
 
 class InvalidSchemaChange(NotApplied, status=Status.FAILED_PRECONDITION):
@@ -248,16 +250,17 @@ class ReadTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
     """The requested records do not fit into one response."""
 
     template = (
-        "The response with {records} records is larger than {limit} bytes. Request fewer records at once, or scan them."
+        "The response for {records} records exceeds the limit of {limit} bytes. Request fewer records at a time, or "
+        "use a scan."
     )
 
 
 class ChangesTrimmed(NotApplied, status=Status.OUT_OF_RANGE, exit_code=ExitCode.NOT_FOUND):
-    """A watch cannot resume, because the change log no longer reaches back to its position."""
+    """A watch cannot resume, because the changes after its position were removed from the change log."""
 
     template = (
-        "The changes after position {position} are no longer in the change log, which begins after {complete_after}. "
-        "Scan the database again, and watch from the token of the scan."
+        "Cannot resume from position {position}, because the change log now only contains changes after position "
+        "{complete_after}. Scan the database again, then start a new watch with the token that the scan returns."
     )
 
 
@@ -268,38 +271,44 @@ class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Another backup is running, or another node is already drained."""
 
     template = (
-        "Node {node_id} is drained for {owner} ({reason}) until {expires}. Only one node can be drained at a time."
+        "Node {node_id} is already drained by {owner} ({reason}) until {expires}. Only one node can be drained at a "
+        "time, so try again later."
     )
 
     def message(self) -> str:
-        """Return the message. If a running backup is the cause, name its job: it may not have drained any node."""
+        """Return the message. For a running backup, refer to the job, because it may not have drained any node."""
         if job_id := self.fields.get("job_id"):
             return f"Backup {job_id} is running. Only one can run at a time. See: quiesce jobs show --watch {job_id}"
         return super().message()
 
 
 def build_lease_in_use_error(node_id: int, owner: str, reason: str, expires_ms: int) -> LeaseInUse:
-    """Return the error that names the owner of a lease, and when the lease ends in Unix milliseconds."""
+    """Return a LeaseInUse error for an existing lease. `expires_ms` is in Unix milliseconds."""
     expires = format_time(expires_ms, UTC)
     return LeaseInUse(node_id=node_id, owner=owner, reason=reason, expires=expires, expires_ms=expires_ms)
 
 
 class ClusterDegraded(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """The cluster cannot spare a node for draining."""
+    """The cluster has too few healthy nodes to drain a node, transfer leadership, or mark a node as diverged."""
 
-    template = "No node can be drained now: {detail}. Correct this first, then try again."
+    template = "Cannot take a node out of service right now: {detail}. Fix the problem and try again."
 
 
 class LeaseLost(QuiesceError, status=Status.ABORTED):
     """The lease of a drained node has expired, or was released."""
 
-    template = "The lease with epoch {epoch} has ended. Work that was done under this lease is not valid."
+    template = (
+        "The operation cannot continue, because its lease on the node (epoch {epoch}) expired or was released. "
+        "Start the operation again."
+    )
 
 
 class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
     """The repository has no snapshot with this id."""
 
-    template = "There is no snapshot {snapshot_id} in repository {repository}. `quiesce snapshots` lists all snapshots."
+    template = (
+        "There is no snapshot {snapshot_id} in repository {repository}. Run `quiesce snapshots` to list the snapshots."
+    )
 
 
 class DamagedObject(QuiesceError, status=Status.DATA_LOSS):
@@ -321,10 +330,10 @@ class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The cluster was rolled back, so its archive contains changes that the cluster has lost."""
 
     template = (
-        "The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back "
-        "to an earlier state. Backups have stopped. To get those changes back, restore from that repository with "
-        "`--at end`. To continue with the present data, run `quiesce snapshots accept-loss`. Both lineages stay "
-        "restorable."
+        "Backups have stopped because the cluster was rolled back to an earlier state. Repository {repository} "
+        "contains changes that are missing from the cluster. To get these changes back, restore from the repository "
+        "with `--at end`. To keep the current data and resume backups, run `quiesce snapshots accept-loss`. Backups "
+        "from before and after the rollback both remain restorable."
     )
 
 
@@ -338,8 +347,8 @@ class RepositoryStalled(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
     """Calls to a repository hang."""
 
     template = (
-        "Repository {repository} has not answered for {seconds:duration}. Repair its mount or its server. If it "
-        "answers again and this error stays, restart the coordinator."
+        "Repository {repository} has not responded for {seconds:duration}. Check the mount or the storage server. If "
+        "this error persists after the repository is back, restart the coordinator."
     )
 
 
@@ -359,8 +368,9 @@ class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
     """A repository has run out of free space."""
 
     template = (
-        "Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer "
-        "snapshots or shorten the recovery window, and then forget and prune: see `quiesce snapshots --help`."
+        "Repository {repository} is full: {detail}. Free up space and try again. To remove old backups, keep fewer "
+        "snapshots or shorten the recovery window, then run the `forget` and `prune` commands: see `quiesce snapshots "
+        "--help`."
     )
 
 
@@ -368,8 +378,9 @@ class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=E
     """Too many calls to a repository are still running."""
 
     template = (
-        "The coordinator cannot use repository {repository} now: {running} earlier calls to it have not ended. Try "
-        "again after {retry_ms} ms. If the error stays, check whether its file system responds."
+        "Repository {repository} is busy: the coordinator is still waiting for earlier requests to finish ({running} "
+        "pending). Try again after {retry_ms} ms. If the error persists, check whether the repository's file system "
+        "is responding."
     )
 
 
@@ -390,15 +401,15 @@ class ServerOverloaded(
     template = "The server at {address} is overloaded: {detail}. Try again after {retry_ms} ms."
 
 
-# --- a node's own disk and start
+# --- a node's disk and startup
 
 
 class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
     """A node got an I/O error from its disk."""
 
     template = (
-        "{operation} on {path} failed: {detail}. The node stops, because its data may be incomplete. Check the disk "
-        "before you start the node again."
+        "{operation} on {path} failed: {detail}. The node is shutting down because its data may be incomplete. Check "
+        "the disk before you restart the node."
     )
 
 
@@ -406,9 +417,10 @@ class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
     """The data on the disk of a node is corrupt."""
 
     template = (
-        "The store in {path} is damaged: {detail}. A node with a healthy majority repairs its store by itself. If it "
-        "cannot, replace the node: see `quiesce nodes replace --help`. In a container, check that `quiesce nodes` "
-        "shows a leader, and then start the container with an empty volume instead."
+        "The store in {path} is damaged: {detail}. The node repairs itself automatically if a majority of the nodes "
+        "are healthy. If the repair fails, replace the node: see `quiesce nodes replace --help`. To replace a "
+        "containerized node, check that `quiesce nodes` shows a leader, then restart the container with an empty "
+        "volume."
     )
 
 
@@ -425,15 +437,16 @@ class CoordinatorNotLeader(QuiesceError, status=Status.UNAVAILABLE, retryable=Tr
     """A request reached a coordinator that is not the leader. The client retries it."""
 
     template = (
-        "The coordinator at {address} is not the leader. The leader is {leader_address}. Coordinators choose a leader "
-        "only while a majority of the nodes runs: see `quiesce nodes`."
+        "The coordinator at {address} is not the leader. The leader is {leader_address}. If this error persists, check "
+        "with `quiesce nodes` that a majority of the nodes are running, because the coordinators need them to elect a "
+        "leader."
     )
 
 
 class JobTakenOver(QuiesceError, status=Status.ABORTED):
     """A job continues on another coordinator after a failover."""
 
-    template = "Another coordinator has taken over job {job_id}. `quiesce jobs show {job_id}` shows its progress."
+    template = "Another coordinator has taken over job {job_id}. Run `quiesce jobs show {job_id}` to see its progress."
 
 
 class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
@@ -451,7 +464,7 @@ class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
 class InvalidStatement(NotApplied, status=Status.INVALID_ARGUMENT):
     """An SQL statement has a syntax error."""
 
-    template = "Line {line}, column {column}: found `{found}`; expected {expected}."
+    template = "Syntax error at line {line}, column {column}: found `{found}`; expected {expected}."
 
 
 class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):
@@ -461,17 +474,17 @@ class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):
 
 
 class StatementTimeout(DeadlineExceeded, NotApplied):
-    """A query or a command has reached its `timeout` before it changed anything."""
+    """A query or a command timed out before it changed anything."""
 
-    template = "The statement did not finish within its timeout of {seconds:duration}. Increase `timeout`."
+    template = "The statement did not finish within its timeout of {seconds:duration}. Retry with a longer `timeout`."
 
 
 class TransactionAborted(NotApplied, status=Status.ABORTED):
-    """A transaction has lost its consistent view, and must be run again from its beginning."""
+    """A transaction lost its consistent view, and must be retried from the beginning."""
 
     template = (
-        "The view of the transaction has ended: {cause}. Nothing of the transaction was applied. Roll it back, and "
-        "begin again."
+        "The transaction was aborted because it lost its consistent view of the data: {cause}. None of its changes "
+        "were applied. Roll back the transaction and retry it."
     )
 
 
@@ -485,6 +498,6 @@ class PartlyApplied(QuiesceError, status=Status.ABORTED, exit_code=ExitCode.UNKN
     """A statement that runs in several batches failed after some of them were applied."""
 
     template = (
-        "The statement changed {applied} records and then stopped: {cause}. Each record is changed completely or not "
-        "at all. Run the statement again only if it may be applied twice to a record."
+        "The statement stopped partway (records changed: {applied}): {cause}. The changes were not rolled back, but "
+        "no record is partially updated. Rerun the statement only if it is safe to apply it twice to the same record."
     )

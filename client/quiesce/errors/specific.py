@@ -1,7 +1,7 @@
-"""The classes with which programs catch a single row of `quiesce.reasons`.
+"""Exception classes that let applications catch individual errors from `quiesce.reasons`.
 
-A row needs a class here if a public docstring lists it under "Raises". The row of the same name defines the message,
-the status and the fields. Our code raises the error through that row, so that mypy checks the fields.
+An error needs a class here if a public docstring lists it under "Raises". The `Reason` of the same name defines its
+message, status and fields. Our own code creates the error through that `Reason`, so that mypy checks the fields.
 """
 
 from quiesce.errors.base import QuiesceError
@@ -39,11 +39,11 @@ class UserExists(NotApplied):
 
 
 class UnknownToken(NotApplied):
-    """The token id matches no token of the user, or several."""
+    """The token id does not match exactly one of the user's tokens."""
 
 
 class AuditLogChanged(QuiesceError):
-    """The audit log has failed its integrity check."""
+    """The audit log failed its integrity check."""
 
 
 # --- data
@@ -58,11 +58,11 @@ class PositionTaken(NotApplied):
 
 
 class InvalidEdge(NotApplied):
-    """An end of an edge is missing, is not a vertex, or cannot list the edge."""
+    """An edge endpoint is missing, is not a vertex, or cannot store the link to the edge."""
 
 
 class UnknownVertexKey(NotApplied):
-    """An end of a new edge was given by a unique key that no record has."""
+    """No record matches the unique key that was specified as the endpoint of a new edge."""
 
 
 class EdgeFieldChanged(NotApplied):
@@ -82,7 +82,7 @@ class UnknownRecordCluster(NotApplied):
 
 
 class ChangeLogOff(NotApplied):
-    """A watch needs the change log, which only a continuous policy turns on."""
+    """A watch requires the change log, which is enabled only by a policy with continuous backup."""
 
 
 class DatabaseReplaced(NotApplied):
@@ -132,7 +132,7 @@ class UnknownJob(QuiesceError):
 
 
 class JobStillRunning(QuiesceError):
-    """The wait for a job has timed out. The job continues."""
+    """Waiting for a job timed out. The job is still running."""
 
 
 class UnknownPolicy(NotApplied):
@@ -156,7 +156,7 @@ class NoSpaceForDrill(QuiesceError):
 
 
 class SpoolFull(QuiesceError):
-    """The coordinator has no room for the file of another import or export."""
+    """The coordinator has no capacity for another import or export file."""
 
 
 # --- snapshots and the archive
@@ -191,7 +191,7 @@ class NotInSnapshot(NotApplied):
 
 
 class SeveralClusters(QuiesceError):
-    """The repository contains several lineages, and the request must choose one."""
+    """The repository contains backups of several lineages, and the request must specify which one to use."""
 
 
 class RepositoryChanged(RepositoryUnusable):
@@ -199,7 +199,7 @@ class RepositoryChanged(RepositoryUnusable):
 
 
 class NoArchive(QuiesceError):
-    """The repository has no archived changes of this cluster."""
+    """The repository contains no archived changes for this cluster."""
 
 
 class ArchiveBehind(QuiesceError):
@@ -207,7 +207,7 @@ class ArchiveBehind(QuiesceError):
 
 
 class ArchiveGap(QuiesceError):
-    """The archive lacks the changes of a period that the request needs."""
+    """Changes that the request needs are missing from the archive."""
 
 
 class OutsideRecoveryWindow(QuiesceError):
@@ -215,7 +215,7 @@ class OutsideRecoveryWindow(QuiesceError):
 
 
 class HistoryTimeout(QuiesceError):
-    """A search in the archive has timed out."""
+    """An archive search timed out."""
 
 
 # --- restores, recoveries and undo
@@ -226,7 +226,7 @@ class RestoreDiffers(NotApplied):
 
 
 class RestoreIncomplete(QuiesceError):
-    """A restore has stopped partway. Repeat it to finish it."""
+    """A restore stopped partway. Run it again to finish it."""
 
 
 class RestoreNodeUnreachable(NotApplied):
@@ -246,7 +246,7 @@ class RecoveryInterrupted(QuiesceError):
 
 
 class RecoveryUnfinished(QuiesceError):
-    """The recovery has stopped, and may have written some or all of its records."""
+    """The recovery did not finish, and may have written some or all of its records."""
 
 
 class RecoveryTargetExists(DatabaseExists):
@@ -266,7 +266,7 @@ class AtomicWriteContended(NotApplied):
 
 
 class UnknownStatement(QuiesceError):
-    """The archive has no statement with this id."""
+    """The archive contains no statement with this id."""
 
 
 class AmbiguousStatement(QuiesceError):
@@ -278,4 +278,4 @@ class UndoConflict(NotApplied):
 
 
 class SchemaChangeNotUndone(NotApplied):
-    """The statement has changed the schema, which an undo cannot revert."""
+    """The statement changed the schema, and schema changes cannot be undone."""

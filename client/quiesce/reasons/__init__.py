@@ -1,10 +1,10 @@
-"""The errors that have no class of their own: `raise reasons.unknown_user(user=name)`.
+"""The error catalog, with one module for each topic. Usage: `raise reasons.unknown_user(user=name)`.
 
-Each module has the rows of one subject. A row names the class that it raises, its message and its remedy. It is
-declared as a function whose parameters are the fields, so that mypy checks each use: see `declaration.py`.
+Each definition specifies an exception class, a message and a remedy. It is written as an empty function whose
+parameters are the error's fields, so that mypy checks every use: see `declaration.py`.
 
-The rows of all packages are here, because only the reason and the fields travel: the receiver builds the message.
-A remedy never refers to a page of the documentation, because an installed package does not include those.
+Server errors are defined here too, because the client builds the message from the reason and fields that it receives.
+A remedy never refers to a documentation page, because an installed package does not include the documentation.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from quiesce.reasons.statements import *
 def build_error_from_reason(reason: str, fields: dict[str, str], *, retryable: bool = False) -> QuiesceError:
     """Rebuild an error that came over the wire.
 
-    If the reason is unknown, because the server is newer, the result is a plain QuiesceError. Only then `retryable` is
-    used.
+    If the reason is unknown because the server is newer, the result is a plain QuiesceError. `retryable` is used only
+    in that case.
     """
     if reason in ERROR_KINDS:
         return ERROR_KINDS[reason](**fields)
@@ -43,11 +43,11 @@ def build_error_from_reason(reason: str, fields: dict[str, str], *, retryable: b
 
 
 def list_error_kinds() -> list[ErrorKind]:
-    """Return every error class and every row, by name."""
+    """Return all error classes and reasons, sorted by name."""
     return sorted(ERROR_KINDS.values(), key=lambda kind: kind.name)
 
 
 def build_disk_error(operation: str, path: object, error: OSError) -> DiskFailed:
-    """Return the error for an `operation` that failed on the disk."""
+    """Convert an OSError to NoSpaceOnDevice if the disk or quota is full, and to DiskFailed otherwise."""
     kind = no_space_on_device if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
     return kind(operation=operation, path=path, detail=error.strerror or error)

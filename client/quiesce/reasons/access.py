@@ -12,72 +12,74 @@ from quiesce.errors import (
     UnknownUser,
     UserExists,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     SecretWithoutTls,
     Status.INVALID_ARGUMENT,
-    message="A {secret} is never sent without TLS.",
-    remedy="Give the certificate of the cluster's authority: `ca=` in a program, or QUIESCE_CA. A cluster without TLS "
-    "has no users: then give no {secret}, and unset QUIESCE_TOKEN.",
+    message="Refusing to send a {secret} without TLS.",
+    remedy="To enable TLS, specify the cluster's CA certificate with QUIESCE_CA, or with `ca=` in Python. If the "
+    "cluster does not use TLS, it needs no login, so omit the {secret} and unset QUIESCE_TOKEN.",
 )
 def secret_without_tls(*, secret: object) -> None: ...
 
 
-@row(
+@define_error(
     PlainTextRefused,
     Status.INVALID_ARGUMENT,
-    message="{address} may be another machine, and the connection would not be encrypted.",
-    remedy="Give the certificate of the cluster's authority: `ca=` in a program, QUIESCE_CA for a command, "
-    "`certificates` for a daemon. If the cluster has no TLS: `insecure=True` in a program, "
-    "QUIESCE_INSECURE=true for a command, `insecure` for a daemon.",
+    message="Refusing to connect to {address} without TLS, because it may be a remote host.",
+    remedy="Specify the cluster's CA certificate with QUIESCE_CA (command line), `ca=` (Python) or `certificates` "
+    "(server configuration). If the cluster does not use TLS, set QUIESCE_INSECURE=true (command line), "
+    "`insecure=True` (Python) or `insecure` (server configuration).",
 )
 def plain_text_refused(*, address: object) -> None: ...
 
 
-@row(
+@define_error(
     LogInFailed,
     Status.UNAUTHENTICATED,
-    message="User `{user}` does not exist, is locked, or has another password.",
-    remedy="Check the name and the password, or ask an administrator.",
+    message="Login failed for user `{user}`: the user name or password is incorrect, or the account is locked.",
+    remedy="Check your credentials, or contact an administrator.",
 )
 def log_in_failed(*, user: object) -> None: ...
 
 
-@row(
+@define_error(
     TooManyLogIns,
     Status.RESOURCE_EXHAUSTED,
     retryable=True,
-    message="Too many attempts to log in, for this user or at the same time.",
+    message="Too many login attempts for this user, or too many concurrent logins.",
     remedy="Try again after {retry_ms} ms.",
 )
 def too_many_log_ins(*, retry_ms: object) -> None: ...
 
 
-@row(UnknownUser, Status.NOT_FOUND, message="There is no user `{user}`.", remedy="`quiesce users` lists them.")
+@define_error(
+    UnknownUser, Status.NOT_FOUND, message="There is no user `{user}`.", remedy="Run `quiesce users` to list the users."
+)
 def unknown_user(*, user: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownToken,
     Status.NOT_FOUND,
-    message="User `{user}` has no token `{token}`, or several that begin so.",
-    remedy="`quiesce users tokens` lists them.",
+    message="Token id `{token}` is unknown or ambiguous for user `{user}`.",
+    remedy="Run `quiesce users tokens` to list the token ids.",
 )
 def unknown_token(*, user: object, token: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.NOT_FOUND,
-    message="{count} tokens that you may revoke have an id that begins with `{token}`.",
-    remedy="`quiesce users tokens` lists them.",
+    message="Cannot revoke token `{token}`: the id is unknown or ambiguous (matching tokens: {count}).",
+    remedy="Run `quiesce users tokens` to list the token ids.",
 )
 def unknown_token_id(*, count: object, token: object) -> None: ...
 
 
-@row(
+@define_error(
     UserExists,
     Status.ALREADY_EXISTS,
     message="User `{user}` already exists.",
@@ -86,20 +88,20 @@ def unknown_token_id(*, count: object, token: object) -> None: ...
 def user_exists(*, user: object) -> None: ...
 
 
-@row(
+@define_error(
     AuditLogChanged,
     Status.DATA_LOSS,
-    message="The audit log was changed: {detail}.",
-    remedy="Compare it with an earlier export, and with the logs of the daemons.",
+    message="The audit log failed its integrity check: {detail}.",
+    remedy="To find out what was modified, compare it with an earlier export and with the server logs.",
 )
 def audit_log_changed(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.ABORTED,
     retryable=True,
-    message="User `{user}` was changed by another request at the same time.",
+    message="User `{user}` was modified concurrently by another request.",
     remedy="Try again.",
 )
 def user_changed(*, user: object) -> None: ...

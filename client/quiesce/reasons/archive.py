@@ -14,175 +14,179 @@ from quiesce.errors import (
     UnknownDatabase,
     UnknownStatement,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     OutsideRecoveryWindow,
     Status.NOT_FOUND,
-    message="Repository {repository} cannot restore {target}: {detail}.",
-    remedy="To find the recovery window, see `quiesce status --help`.",
+    message="Cannot restore {target} from repository {repository}: {detail}.",
+    remedy="To find out which times can be restored, see `quiesce status --help`.",
 )
 def outside_recovery_window(*, repository: object, target: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Nothing was restored: the repository has changes after its newest snapshot, up to {time}.",
-    remedy="To restore them too, use `--at end` in place of `latest`. To leave them out, use the id of the snapshot: "
-    "{snapshot_id}.",
+    message="Nothing was restored, because the repository contains changes up to {time} that are newer than the latest "
+    "snapshot.",
+    remedy="To include these changes, use `--at end` instead of `latest`. To restore only the snapshot, specify its "
+    "id: {snapshot_id}.",
 )
 def later_changes_exist(*, time: object, snapshot_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.RESOURCE_EXHAUSTED,
-    message="The database has more than {limit} of changes between snapshot {snapshot_id} and this time. That is the "
-    "coordinator's limit for queries.",
-    remedy="Give the address of the repository with `--repository`, or recover the database under another name.",
+    message="Cannot query this point in time through the coordinator, because the changes since snapshot {snapshot_id} "
+    "exceed its limit of {limit}.",
+    remedy="Read the repository directly with `--repository ADDRESS`, or recover the database under another name and "
+    "query that copy.",
 )
 def too_many_changes(*, limit: object, snapshot_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
-    message="The archived changes do not fit snapshot {snapshot_id}: {detail}.",
-    remedy="Use a snapshot without changes, or an earlier time. Make a backup, so that later times have a new base, "
-    "and report this as a bug.",
+    message="The archived changes cannot be applied to snapshot {snapshot_id}: {detail}.",
+    remedy="Restore the snapshot without the later changes, or choose an earlier time. Take a new backup so that "
+    "future changes can be restored, and report this as a bug.",
 )
 def changes_do_not_fit(*, snapshot_id: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
     message="The coordinator could not read the snapshot from repository {repository} within {seconds:duration}.",
-    remedy="Try again. `quiesce status` shows whether the repository hangs.",
+    remedy="Try again, or run `quiesce status` to check whether the repository is responding.",
 )
 def snapshot_read_timeout(*, repository: object, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     DamagedObject,
-    message="Object {object} of the archive in repository {repository} is damaged: {detail}.",
-    remedy="Repair it from a copy of the repository. Without a copy, `quiesce status` shows which times can still be "
-    "restored, and `quiesce snapshots accept-loss` ends the alarm.",
+    message="Archive object {object} in repository {repository} is damaged: {detail}.",
+    remedy="Repair it from a copy of the repository. If you have no copy, run `quiesce status` to see which times can "
+    "still be restored, and `quiesce snapshots accept-loss` to clear the alarm.",
 )
 def archive_object_damaged(*, object: object, repository: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     DamagedObject,
     message="Change file {object} in repository {repository} is damaged: {detail}.",
-    remedy="Use a copy of the repository, if there is one. Otherwise the last good position is {position}: "
-    "`{command}`.",
+    remedy="Use a copy of the repository if you have one. Otherwise, you can restore up to the last good position, "
+    "{position}, with `{command}`.",
 )
 def archive_damaged(
     *, object: object, repository: object, detail: object, position: object, command: object
 ) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="Another archiver has written change file {number} in repository {repository}.",
-    remedy="Continue after the last file.",
+    message="Another archiver process already wrote change file {number} to repository {repository}.",
+    remedy="Archiving must resume after the newest change file.",
 )
 def archive_advanced(*, number: object, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="No majority of the replicas agrees on {subject}, so one of them is probably damaged.",
-    remedy="Start the nodes that are down, so that they can outvote it. `quiesce status` names them.",
+    message="The replicas disagree on {subject}, and there is no majority. One of them is probably damaged.",
+    remedy="Run `quiesce status` to find the nodes that are down, and start them to break the tie.",
 )
 def no_majority_agrees(*, subject: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="The archiver has failed: {detail}. The coordinator starts another one.",
-    remedy="If this repeats, report it.",
+    message="The archiver process for continuous backup failed: {detail}. The coordinator will restart it.",
+    remedy="If this keeps happening, report it as a bug.",
 )
 def archiver_failed(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     ArchiveGap,
     Status.FAILED_PRECONDITION,
     message="The archive in repository {repository} has a gap from {start} to {end}: {cause}.",
-    remedy="Choose a time before the gap, or after the first snapshot that follows it.",
+    remedy="Choose a time before the gap, or after the first snapshot that follows the gap.",
 )
 def archive_gap(*, repository: object, start: object, end: object, cause: object) -> None: ...
 
 
-@row(
+@define_error(
     NoArchive,
     Status.FAILED_PRECONDITION,
-    message="Repository {repository} has no archived changes of this cluster.",
-    remedy="Turn continuous backup on: see the option --continuous in `quiesce policies update --help`. Or name the "
-    "repository of that policy with `--repository`.",
+    message="Repository {repository} contains no archived changes for this cluster.",
+    remedy="Enable continuous backup: see `--continuous` in `quiesce policies update --help`. If it is already "
+    "enabled, specify the repository that it uses with `--repository`.",
 )
 def no_archive(*, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     ArchiveBehind,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
-    message="The archive in repository {repository} ends at {time}, and has not got the later changes within "
-    "{seconds:duration}.",
-    remedy="`quiesce status` shows why.",
+    message="Timed out after {seconds:duration} waiting for the latest changes to be archived. Repository {repository} "
+    "only contains changes up to {time}.",
+    remedy="Run `quiesce status` to see why archiving is behind.",
 )
 def archive_behind(*, repository: object, time: object, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownStatement,
     Status.NOT_FOUND,
-    message="The archive of this cluster in repository {repository} has no statement {statement}.",
-    remedy="`quiesce history --help` shows how to find one.",
+    message="There is no statement {statement} in this cluster's archive in repository {repository}.",
+    remedy="To search for statements, see `quiesce history --help`.",
 )
 def unknown_statement(*, repository: object, statement: object) -> None: ...
 
 
-@row(
+@define_error(
     AmbiguousStatement,
     Status.FAILED_PRECONDITION,
-    message="Several statements have the id {statement}, because clients can choose it: {choices}.",
-    remedy="For `undo`, add the database and the user. In place of `--before`, use `--at` with the position.",
+    message="Statement id {statement} is ambiguous, because clients used it for several statements: {choices}.",
+    remedy="For `undo`, also specify the database and the user. For other commands, use `--at POSITION` instead of "
+    "`--before`.",
 )
 def ambiguous_statement(*, statement: object, choices: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownDatabase,
-    message="The archive in repository {repository} knows no database `{database}` at this time.",
+    message="The archive in repository {repository} contains no database `{database}` at the requested time.",
     remedy="Check the name, or choose another time.",
 )
 def database_not_in_history(*, repository: object, database: object) -> None: ...
 
 
-@row(
+@define_error(
     HistoryTimeout,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
-    message="The search in the archive has not ended within {seconds:duration}.",
-    remedy="Narrow it with `--since` and `--until`, or read the repository directly with `--repository ADDRESS`.",
+    message="The history search timed out after {seconds:duration}.",
+    remedy="Narrow the search with `--since` and `--until`, or read the repository directly with `--repository "
+    "ADDRESS`.",
 )
 def history_timeout(*, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.NOT_FOUND,
     message="The archive in repository {repository} does not contain {target}: {detail}.",
-    remedy="`quiesce status` shows the recovery window.",
+    remedy="Run `quiesce status` to see which times can be restored.",
 )
 def changes_not_archived(*, repository: object, target: object, detail: object) -> None: ...

@@ -11,57 +11,57 @@ from quiesce.errors import (
     Status,
     UnknownJob,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Request id {request_id} was already used for a different request, which started job {job_id}. This "
     "request was not executed.",
-    remedy="Send it with a new id.",
+    remedy="Retry with a new request id.",
 )
 def request_id_reused(*, request_id: object, job_id: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownJob,
     Status.NOT_FOUND,
     message="There is no job `{job_id}`.",
-    remedy="`quiesce jobs` lists the latest jobs.",
+    remedy="Run `quiesce jobs` to list recent jobs.",
 )
 def unknown_job(*, job_id: object) -> None: ...
 
 
-@row(
+@define_error(
     CoordinatorNotLeader,
-    message="This coordinator cannot forward the call to the leading coordinator at {leader_address}: {detail}.",
-    remedy="If the leader has failed, another coordinator takes over within about 10 seconds. If it is running, check "
-    "its setting `advertise`, and the network between the coordinators. A job that has started continues, so "
-    "repeat a request for a job with the same request id.",
+    message="Cannot forward the request to the leading coordinator at {leader_address}: {detail}.",
+    remedy="If the leader is down, another coordinator will take over within about 10 seconds. If it is running, check "
+    "its `advertise` setting and the network between the coordinators. If you were starting a job, retry with the same "
+    "request id to avoid starting it twice.",
 )
 def leading_coordinator_unreachable(*, leader_address: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     JobStillRunning,
     Status.DEADLINE_EXCEEDED,
-    message="Job `{job_id}` has not ended within {seconds:duration}, and continues.",
+    message="Timed out after {seconds:duration} waiting for job `{job_id}`. The job is still running.",
     remedy="Wait for it again, or cancel it.",
 )
 def job_still_running(*, job_id: object, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="The backup failed at the step {step}: {detail}.",
-    remedy="Correct the cause, and run the backup again.",
+    message="The backup failed at step `{step}`: {detail}.",
+    remedy="Fix the problem and run the backup again.",
 )
 def backup_failed(*, step: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.CANCELLED,
     message="Backup {job_id} was cancelled.",
@@ -70,91 +70,91 @@ def backup_failed(*, step: object, detail: object) -> None: ...
 def backup_cancelled(*, job_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} has no checkpoint of epoch {epoch}. The node may have been restarted.",
+    message="Node {node_id} cannot find the checkpoint for this backup (lease epoch {epoch}). The node may have been "
+    "restarted.",
     remedy="Run the backup again.",
 )
 def no_checkpoint(*, node_id: object, epoch: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="The snapshot worker on node {node_id} has failed: {detail}.",
-    remedy="Check its log, and run the backup again.",
+    message="The snapshot worker on node {node_id} failed: {detail}.",
+    remedy="Check the node's log, then run the backup again.",
 )
 def snapshot_worker_failed(*, node_id: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ALREADY_EXISTS,
     message="Snapshot `{snapshot_id}` already exists in repository {repository}. Snapshots are never overwritten.",
-    remedy="Make a new backup, which gets a new id.",
+    remedy="Run a new backup to create a snapshot with a new id.",
 )
 def snapshot_exists(*, snapshot_id: object, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
-    message="Node {node_id} had different data from the other replicas at the same log position: {detail}. Its "
-    "snapshot was rejected.",
-    remedy="The node repairs its store from a healthy majority. `quiesce status` shows the state of the repair.",
+    message="The snapshot from node {node_id} was rejected, because the node's data differs from the other replicas: "
+    "{detail}.",
+    remedy="The node repairs itself automatically if a majority of the nodes are healthy. Run `quiesce status` to "
+    "follow the repair.",
 )
 def replica_diverged(*, node_id: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
-    message="Node {node_id} has read all its records, and they do not match its checksums: {detail}. It gives no "
-    "snapshot.",
+    message="Cannot take a snapshot on node {node_id}, because its records do not match their checksums: {detail}.",
     remedy="To find the cause, stop the node and run `quiesce nodes check {path:shell}` on its machine.",
 )
 def checksum_mismatch(*, node_id: object, detail: object, path: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
     exit_code=ExitCode.ATTENTION,
-    message="Snapshot {snapshot_id} is complete and published, but node {nodes} had different data from the majority "
-    "at its log position, or a damaged store.",
-    remedy="`quiesce status` shows whether the node is repairing itself. If it cannot, replace it: see `quiesce nodes "
-    "replace --help`.",
+    message="Snapshot {snapshot_id} was created successfully, but the backup found that the data on node {nodes} is "
+    "damaged or differs from the other replicas.",
+    remedy="Run `quiesce status` to check whether the node is repairing itself. If the repair fails, replace the "
+    "node: see `quiesce nodes replace --help`.",
 )
 def nodes_diverged(*, snapshot_id: object, nodes: object) -> None: ...
 
 
-@row(
+@define_error(
     DrillFailed,
     Status.DATA_LOSS,
-    message="Restore drill {drill_id} of snapshot {snapshot_id} in {repository} failed at the step {step}: {detail}.",
-    remedy="Correct the cause, and run the drill again. If the snapshot is damaged, take a new one with `quiesce "
-    "backup`.",
+    message="Restore drill {drill_id} of snapshot {snapshot_id} in {repository} failed at step `{step}`: {detail}.",
+    remedy="Fix the problem and run the drill again. If the snapshot is damaged, take a new one with `quiesce backup`.",
 )
 def drill_failed(
     *, drill_id: object, snapshot_id: object, repository: object, step: object, detail: object
 ) -> None: ...
 
 
-@row(
+@define_error(
     NoSpaceForDrill,
     Status.RESOURCE_EXHAUSTED,
-    message="Not enough free space for a restore drill of snapshot {snapshot_id}: it needs {needed} in {path}, and "
-    "{free} are free. Nothing was restored.",
-    remedy="Free some space, or set another `spool_directory` in the coordinator's configuration.",
+    message="Not enough free space for a restore drill of snapshot {snapshot_id}: it needs {needed} in {path}, but "
+    "only {free} is available. Nothing was restored.",
+    remedy="Free up space, or change `spool_directory` in the coordinator configuration.",
 )
 def no_space_for_drill(*, snapshot_id: object, needed: object, path: object, free: object) -> None: ...
 
 
-@row(
+@define_error(
     DrillRunning,
     Status.FAILED_PRECONDITION,
     message="Restore drill {drill_id} of snapshot {snapshot_id} is running. Only one restore drill can run at a time.",
-    remedy="`quiesce jobs list --kind drill` shows it.",
+    remedy="Wait for it to finish. To check its status, run `quiesce jobs list --kind drill`.",
 )
 def drill_running(*, drill_id: object, snapshot_id: object) -> None: ...

@@ -1,22 +1,25 @@
-"""Errors about overloaded nodes and the sessions of clients."""
+"""Errors about overloaded nodes and client sessions."""
 
 from quiesce.errors import EarlierWriteOpen, ExitCode, NotApplied, QuiesceError, Scope, ServerOverloaded, Status
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(ServerOverloaded, message="Node {node_id} is overloaded: {detail}.", remedy="Try again after {retry_ms} ms.")
+@define_error(
+    ServerOverloaded, message="Node {node_id} is overloaded: {detail}.", remedy="Try again after {retry_ms} ms."
+)
 def node_overloaded(*, node_id: object, detail: object, retry_ms: object) -> None: ...
 
 
-@row(
+@define_error(
     ServerOverloaded,
-    message="Your earlier writes and schema changes have used up your share of the cluster's time.",
-    remedy="Try again after {retry_ms} ms, and send fewer at once.",
+    message="The request was throttled, because your recent writes and schema changes exceeded your share of the "
+    "cluster's capacity.",
+    remedy="Try again after {retry_ms} ms, and send fewer concurrent requests.",
 )
 def user_throttled(*, retry_ms: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Session {session_id} does not exist or has expired.",
@@ -25,44 +28,44 @@ def user_throttled(*, retry_ms: object) -> None: ...
 def session_expired(*, session_id: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
     message="Sequence number {sequence} of session {session_id} was already used for a different request. This "
     "request was not applied.",
-    remedy="Send it with a new sequence number.",
+    remedy="Retry with a new sequence number.",
 )
 def sequence_reused(*, sequence: object, session_id: object) -> None: ...
 
 
-@row(
+@define_error(
     EarlierWriteOpen,
     Status.UNAVAILABLE,
     scope=Scope.CLUSTER,
     retryable=True,
-    message="An earlier write of this client may still take effect: the cluster did not settle it within "
-    "{seconds:duration} ({detail}). This request was not sent.",
+    message="The request was not sent, because the outcome of an earlier write from this client is still unknown after "
+    "{seconds:duration} ({detail}).",
     remedy="Try again, or read with `stale=True`, which does not wait for earlier writes.",
 )
 def earlier_write_open(*, seconds: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Sequence number {sequence} of session {session_id} is closed, and its result is no longer stored. The "
-    "write may have been applied earlier. It will not be applied from now on.",
-    remedy="Read the records before you repeat the write.",
+    message="The result of the write with sequence number {sequence} in session {session_id} is no longer stored. This "
+    "attempt was rejected, but an earlier attempt may have been applied.",
+    remedy="Check the records before you retry with a new sequence number.",
 )
 def outcome_forgotten(*, sequence: object, session_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.UNAVAILABLE,
     exit_code=ExitCode.REFUSED,
     retryable=True,
     message="The health check of {service} at {address} failed: the status is `{detail}`.",
-    remedy="`quiesce status` shows why.",
+    remedy="Run `quiesce status` for details.",
 )
 def not_serving(*, service: object, address: object, detail: object) -> None: ...

@@ -14,176 +14,175 @@ from quiesce.errors import (
     UnknownIndex,
     UnknownRecordCluster,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     NotApplied,
     Status.INTERNAL,
-    message="The request has met an error in Quiesce itself ({detail}). Nothing of it was applied. The logs of the "
-    "nodes have the details.",
-    remedy="Report this as a bug.",
+    message="Internal error ({detail}). The request was not applied.",
+    remedy="Report this as a bug, and include the details from the node logs.",
 )
 def unexpected_fault(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     DatabaseReplaced,
     Status.ABORTED,
-    message="Database `{database}` was replaced by another one of this name after it was read.",
+    message="Database `{database}` was replaced by another database of the same name while you were using it.",
     remedy="Run the statement, script or transaction again. In the console, first select the database again with USE.",
 )
 def database_replaced(*, database: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Database `{database}` is being imported. It can be used when the import has finished.",
-    remedy="Wait for the import, then try again.",
+    message="Database `{database}` is being imported, and is not available yet.",
+    remedy="Wait for the import to finish, then try again.",
 )
 def database_importing(*, database: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownRecordCluster,
     Status.NOT_FOUND,
     message="There is no record cluster {cluster} in database `{database}`.",
-    remedy="In the console, LIST CLUSTERS shows them.",
+    remedy="Run LIST CLUSTERS in the console to see the record clusters.",
 )
 def unknown_record_cluster(*, cluster: object, database: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownIndex,
     Status.NOT_FOUND,
     message="There is no index `{index}` in database `{database}`.",
-    remedy="In the console, LIST INDEXES shows them.",
+    remedy="Run LIST INDEXES in the console to see the indexes.",
 )
 def unknown_index(*, index: object, database: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
     message="Index `{index}` cannot be queried: {detail}.",
-    remedy="Query its class with WHERE until the index is built.",
+    remedy="Until the index is built, query the class with a WHERE clause instead.",
 )
 def index_not_built(*, index: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Index `{index}` of type {type} cannot be queried: only its definition is stored.",
-    remedy="Query its class with WHERE.",
+    message="Index `{index}` cannot be queried: Quiesce stores the definition of this {type} index, but does not build "
+    "it.",
+    remedy="Query the class with a WHERE clause instead.",
 )
 def index_not_maintained(*, index: object, type: object) -> None: ...
 
 
-@row(
+@define_error(
     AtomicWriteContended,
     Status.ABORTED,
-    message="Other clients keep changing the records, so one atomic write cannot succeed: {detail}. Nothing was "
+    message="Cannot write the records atomically, because other clients keep changing them: {detail}. Nothing was "
     "changed.",
-    remedy="Add `--allow-steps`: each step keeps the edges with their ends, but clients see the states between the "
-    "steps.",
+    remedy="Add `--allow-steps` to write them in several transactions. Edges and vertices will stay consistent, but "
+    "clients may see intermediate states.",
 )
 def atomic_write_contended(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RecordTooLarge,
     Status.INVALID_ARGUMENT,
     exit_code=ExitCode.LIMIT,
-    message="The record has {size} bytes, and the limit is {limit} bytes.",
+    message="The record is too large: its size is {size} bytes, and the limit is {limit} bytes.",
     remedy="Split the record, or store large content outside the database.",
 )
 def record_too_large(*, size: object, limit: object) -> None: ...
 
 
-@row(
+@define_error(
     BatchTooLarge,
-    message="Continuous backup cannot archive this change: it has {size} {unit}, and the limit is {limit}.",
-    remedy="Split the batch. If one record causes this, index fewer items, or drop some DICTIONARY indexes of its "
-    "class.",
+    message="The write is too large for continuous backup: it produces {size} {unit}, and the limit is {limit}.",
+    remedy="Split the batch. If a single record exceeds the limit, reduce the number of indexed values in it, or drop "
+    "some DICTIONARY indexes on its class.",
 )
 def change_too_large(*, size: object, unit: object, limit: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.INVALID_ARGUMENT,
     message="`{database}` is not a valid database name.",
-    remedy="Use letters, digits, `$`, `_` and `-`. `system` is reserved.",
+    remedy="Use only letters, digits, `$`, `_` and `-`. The name `system` is reserved.",
 )
 def invalid_database_name(*, database: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Database `{database}` is not being imported. Only an import can choose the positions and versions of "
-    "records.",
-    remedy="`quiesce databases` shows its state.",
+    message="Database `{database}` is not being imported. Record positions and versions can only be set explicitly "
+    "during an import.",
+    remedy="Run `quiesce databases` to check the state of the database.",
 )
 def database_not_importing(*, database: object) -> None: ...
 
 
-@row(
+@define_error(
     ReadTooLarge,
-    message="Reading {count} ids or keys takes more than {seconds} s of processor time.",
-    remedy="Ask for fewer at once, or scan.",
+    message="Reading {count} ids or keys exceeded the CPU time limit of {seconds} s.",
+    remedy="Request fewer at a time, or use a scan.",
 )
 def read_too_costly(*, count: object, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.RESOURCE_EXHAUSTED,
-    message="The response is larger than {limit} bytes, the limit of this request.",
-    remedy="Request less at once, or allow more: set `max_response_bytes` in the request, and the same limit in your "
-    "gRPC client (in Go grpc.MaxCallRecvMsgSize, in Java maxInboundMessageSize).",
+    message="The response exceeds this request's size limit of {limit} bytes.",
+    remedy="Request less data, or raise both `max_response_bytes` in the request and the message size limit of your "
+    "gRPC client (grpc.MaxCallRecvMsgSize in Go, maxInboundMessageSize in Java).",
 )
 def max_response_bytes_exceeded(*, limit: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.ABORTED,
     retryable=True,
-    message="The scan or query was closed because the client read nothing for {seconds:duration}.",
-    remedy="Start it again. A scan can continue after the last record that you received.",
+    message="The scan or query was closed because the client did not read any results for {seconds:duration}.",
+    remedy="Run it again. You can resume a scan after the last record that you received.",
 )
 def scan_stalled(*, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.ABORTED,
-    message="View {view} of database `{database}` is not open on this node. A view ends with its call `OpenView`, "
-    "whose error has the reason.",
-    remedy="Open a new view, and read everything again.",
+    message="Read view {view} of database `{database}` is not open on this node. If the server closed the view, "
+    "check the error from `OpenView` for the reason.",
+    remedy="Open a new view and repeat your reads.",
 )
 def view_closed(*, view: object, database: object) -> None: ...
 
 
-@row(
+@define_error(
     ChangeLogOff,
     Status.FAILED_PRECONDITION,
-    message="The change log is off.",
-    remedy="A policy with continuous backup turns it on: see the option --continuous in `quiesce policies create "
-    "--help`.",
+    message="This operation requires the change log, which is disabled.",
+    remedy="To enable it, turn on continuous backup: see `--continuous` in `quiesce policies create --help`.",
 )
 def change_log_off() -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.LIMIT,
-    message="The definition of database `{database}` is too large: there would be {size} {unit}, and the limit is "
-    "{limit}.",
-    remedy="Drop record clusters, classes, indexes or databases that are not needed.",
+    message="Cannot create or alter database `{database}`, because a schema limit would be exceeded: there would be "
+    "{size} {unit}, and the limit is {limit}.",
+    remedy="Drop unused record clusters, classes, indexes or databases.",
 )
 def definition_too_large(*, database: object, size: object, unit: object, limit: object) -> None: ...

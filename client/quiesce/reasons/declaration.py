@@ -1,4 +1,4 @@
-"""The decorator that declares a row of `quiesce.reasons`."""
+"""The decorator that defines the errors in `quiesce.reasons`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _Fields = ParamSpec("_Fields")
 _Error = TypeVar("_Error", bound=QuiesceError)
 
 
-def row(
+def define_error(
     error_class: type[_Error],
     status: Status | None = None,
     *,
@@ -21,11 +21,15 @@ def row(
     scope: Scope | None = None,
     retryable: bool = False,
 ) -> Callable[[Callable[_Fields, None]], Reason[_Fields, _Error]]:
-    """Turn an empty function into a row. Its name in capitals is the reason, and its parameters are the fields.
+    """Return a decorator that replaces an empty function with a `Reason`, and registers it in ERROR_KINDS.
 
-    `message` says what has happened, and `remedy` what to do. Both name fields in braces. The other arguments are
-    needed only where the row differs from `error_class`.
+    The function only supplies a name and a signature. For example, `def unknown_user(*, user)` defines the reason
+    UNKNOWN_USER with the field `user`. Calling `unknown_user(user="ada")` then returns an instance of `error_class`.
+
+    `message` describes what failed, and `remedy` what to do about it. Both may reference fields in braces. The
+    optional arguments override the attributes of `error_class`.
     """
+    default_exit_code = EXIT_CODES[status] if status else error_class.exit_code
 
     def register(declaration: Callable[_Fields, None]) -> Reason[_Fields, _Error]:
         kind: Reason[_Fields, _Error] = Reason(
@@ -35,7 +39,7 @@ def row(
             template=f"{message} {remedy}",
             remedy=remedy,
             status=status or error_class.status,
-            exit_code=exit_code or (EXIT_CODES[status] if status else error_class.exit_code),
+            exit_code=exit_code or default_exit_code,
             scope=scope or error_class.scope,
             retryable=retryable or error_class.retryable,
         )

@@ -1,28 +1,29 @@
 """Errors about vertices and edges."""
 
 from quiesce.errors import EdgeFieldChanged, InvalidEdge, RecordTooLarge, Status, UnknownVertexKey, VertexHasEdges
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     InvalidEdge,
     Status.INVALID_ARGUMENT,
-    message="The `{direction}` end of an edge of class `{class_name}` is not valid: {detail}.",
-    remedy="An edge must link to two existing vertices in its fields `out` and `in`.",
+    message="Invalid `{direction}` vertex for an edge of class `{class_name}`: {detail}.",
+    remedy="The `out` and `in` fields of an edge must link to existing vertices.",
 )
 def invalid_edge(*, direction: object, class_name: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     InvalidEdge,
     Status.FAILED_PRECONDITION,
-    message="A new edge needs the field `{field}` of vertex {rid}, which holds another value.",
+    message="Cannot add the edge to vertex {rid}, because its `{field}` field already contains a value that is not an "
+    "edge list.",
     remedy="Rename or remove that field, or use another edge class.",
 )
 def edge_field_occupied(*, field: object, rid: object) -> None: ...
 
 
-@row(
+@define_error(
     InvalidEdge,
     Status.INVALID_ARGUMENT,
     message="Cannot create an edge in class `{class_name}`, because the class does not extend E.",
@@ -31,7 +32,7 @@ def edge_field_occupied(*, field: object, rid: object) -> None: ...
 def not_an_edge_class(*, class_name: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownVertexKey,
     Status.NOT_FOUND,
     message="No vertex has the key {key} in index `{index}`.",
@@ -40,29 +41,31 @@ def not_an_edge_class(*, class_name: object) -> None: ...
 def unknown_vertex_key(*, key: object, index: object) -> None: ...
 
 
-@row(
+@define_error(
     EdgeFieldChanged,
     Status.FAILED_PRECONDITION,
-    message="The field `{field}` of {where} lists edges, and the write would change it without changing the edges.",
-    remedy="Omit the field to keep the stored edges, and create or delete edges to change them. To store the field "
-    "exactly as given, mark the operation as `unsafe`.",
+    message="Cannot modify field `{field}` of {where} directly, because it is an edge list that the database "
+    "maintains.",
+    remedy="Omit the field from the write, and create or delete edges instead. To bypass this check, mark the "
+    "operation as `unsafe`.",
 )
 def edge_field_changed(*, field: object, where: object) -> None: ...
 
 
-@row(
+@define_error(
     VertexHasEdges,
     Status.FAILED_PRECONDITION,
-    message="Vertex {rid} cannot be deleted, because its field `{field}` still lists edges.",
+    message="Vertex {rid} cannot be deleted, because it still has edges in field `{field}`.",
     remedy="Delete its edges first, or run `DELETE VERTEX {rid}`, which deletes them too.",
 )
 def vertex_has_edges(*, rid: object, field: object) -> None: ...
 
 
-@row(
+@define_error(
     RecordTooLarge,
     Status.FAILED_PRECONDITION,
-    message="Vertex {rid} is full: with its edges it would have {size} bytes, and the limit is {limit} bytes.",
-    remedy="Delete some of its edges, spread them over several vertices, or use an indexed link in place of edges.",
+    message="Vertex {rid} has too many edges: it would grow to {size} bytes, and the limit is {limit} bytes.",
+    remedy="Delete some of its edges, spread them over several vertices, or use an indexed link property instead of "
+    "edges.",
 )
 def vertex_full(*, rid: object, size: object, limit: object) -> None: ...

@@ -1,4 +1,4 @@
-"""Errors about a node's disk, its start, and its membership in the cluster."""
+"""Errors about a node's disk, startup and cluster membership."""
 
 from quiesce.errors import (
     DiskFailed,
@@ -12,93 +12,93 @@ from quiesce.errors import (
     Status,
     UnknownNode,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     UnknownNode,
     Status.NOT_FOUND,
     message="There is no node {node_id} in this cluster. Its nodes are {known}.",
-    remedy="Choose one of them.",
+    remedy="Specify one of these node ids.",
 )
 def unknown_node(*, node_id: object, known: object) -> None: ...
 
 
-@row(
+@define_error(
     OutOfService,
-    message="Node {node_id} has diverged from the other replicas, so it cannot confirm their answers.",
-    remedy="Ask another node. `quiesce status` shows the state of the repair.",
+    message="Node {node_id} cannot be used to verify other replicas, because its own data has diverged.",
+    remedy="Use another node. Run `quiesce status` to follow the repair.",
 )
 def node_abstains(*, node_id: object) -> None: ...
 
 
-@row(
+@define_error(
     OutOfService,
-    message="Node {node_id} is repairing its store, because {cause}. At the moment, {step}.",
-    remedy="Ask another node. `quiesce status` shows the state of the repair.",
+    message="Node {node_id} is repairing its store, because {cause}. Current status: {step}.",
+    remedy="Use another node. Run `quiesce status` to follow the repair.",
 )
 def node_repairing(*, node_id: object, cause: object, step: object) -> None: ...
 
 
-@row(
+@define_error(
     OutOfService,
     scope=Scope.COMMAND,
-    message="The node at {address} has stopped with {cause}, and waits for its replacement.",
-    remedy="Ask another node. To replace this one, see `quiesce nodes replace --help`.",
+    message="The node at {address} failed with error {cause}, and is waiting to be replaced.",
+    remedy="Use another node. To replace the failed node, see `quiesce nodes replace --help`.",
 )
 def awaiting_replacement(*, address: object, cause: object) -> None: ...
 
 
-@row(
+@define_error(
     NodeIdTaken,
     Status.ALREADY_EXISTS,
     message="Node id {node_id} cannot be used: {detail}. Node ids are never reused.",
-    remedy="Give the new node another id.",
+    remedy="Choose a different id for the new node.",
 )
 def node_id_taken(*, node_id: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     MembershipChangeRefused,
     Status.FAILED_PRECONDITION,
-    message="The members were not changed: {detail}.",
-    remedy="`quiesce nodes` shows the state of each member. Correct the cause, and then try again.",
+    message="Cannot change the cluster membership: {detail}.",
+    remedy="Check the state of each node with `quiesce nodes`, fix the problem, and try again.",
 )
 def membership_change_refused(*, detail: object, match_index: object = None, last_index: object = None) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
     retryable=True,
-    message="Another change of the members is in progress.",
+    message="Another membership change is in progress.",
     remedy="Try again in a moment.",
 )
 def membership_changing() -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.UNAVAILABLE,
     scope=Scope.NODE,
     message="Cannot listen on {address}: {detail}.",
-    remedy="Check whether another process uses the port.",
+    remedy="Check whether another process is using the port.",
 )
 def address_in_use(*, address: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
     scope=Scope.NODE,
-    message="The Raft log is damaged in {file} at byte {byte}: {detail}. The data of this node cannot be trusted.",
-    remedy="Replace the node: see `quiesce nodes replace --help`. In a container, check that `quiesce nodes` shows a "
-    "leader, and then start the container with an empty volume instead.",
+    message="The Raft log is damaged in {file} at byte {byte}: {detail}. This node's data cannot be trusted.",
+    remedy="Replace the node: see `quiesce nodes replace --help`. To replace a containerized node, check that "
+    "`quiesce nodes` shows a leader, then restart the container with an empty volume.",
 )
 def damaged_log(*, file: object, byte: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     scope=Scope.NODE,
@@ -108,7 +108,7 @@ def damaged_log(*, file: object, byte: object, detail: object) -> None: ...
 def directory_in_use(*, path: object, lock: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.INVALID,
@@ -119,171 +119,174 @@ def directory_in_use(*, path: object, lock: object) -> None: ...
 def directory_not_empty(*, path: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.PERMISSION_DENIED,
     scope=Scope.NODE,
-    message="Node {node_id} has the certificate of `{name}`.",
-    remedy="Issue its own: `quiesce certs issue node-{node_id}`.",
+    message="Node {node_id} is using a certificate that was issued to `{name}`.",
+    remedy="Issue a certificate for this node with `quiesce certs issue node-{node_id}`.",
 )
 def wrong_certificate(*, node_id: object, name: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     scope=Scope.NODE,
-    message="Node {actual} answers at {address}, not node {expected}.",
-    remedy="Compare `members` in the configurations of the nodes.",
+    message="Expected node {expected} at {address}, but found node {actual}.",
+    remedy="Check that the `members` setting is the same on all nodes.",
 )
 def wrong_node(*, actual: object, address: object, expected: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.UNAVAILABLE,
     scope=Scope.NODE,
-    message="The cluster has no leader: no majority of {members} was reached within {seconds:duration}.",
+    message="The cluster has no leader: could not reach a majority of the nodes ({members}) within {seconds:duration}.",
     remedy="Start the other nodes, or check their addresses.",
 )
 def peers_unreachable(*, members: object, seconds: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.UNAVAILABLE,
     scope=Scope.NODE,
     retryable=True,
-    message="The store of this node was closed or replaced during the read.",
-    remedy="Try again, or ask another node.",
+    message="The read was interrupted, because this node's data store was closed or replaced.",
+    remedy="Try again, or use another node.",
 )
 def store_closed() -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
     message="Node {node_id} was removed from cluster {cluster_id}.",
-    remedy="To use the machine again, add a node with a new id and an empty data directory: see `quiesce nodes add "
-    "--help`. In a container, check that `quiesce nodes` shows a leader, and then start the container with an "
-    "empty volume instead.",
+    remedy="To reuse this machine, add it as a new node with a new id and an empty data directory: see `quiesce nodes "
+    "add --help`. To replace a containerized node, check that `quiesce nodes` shows a leader, then restart the "
+    "container with an empty volume.",
 )
 def node_removed(*, node_id: object, cluster_id: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.RESOURCE_EXHAUSTED,
     scope=Scope.NODE,
     retryable=True,
-    message="Node {node_id} accepts no writes: the disk of {path} has {free} left, and {reserve} must stay free.",
-    remedy="Drop a database, or enlarge the disk. The node accepts writes again when there is enough free space.",
+    message="Node {node_id} is rejecting writes because space is low: the disk containing {path} has {free} left, and "
+    "{reserve} must stay free.",
+    remedy="Enlarge the disk or drop a database. Writes resume automatically when there is enough free space.",
 )
 def disk_full(*, node_id: object, path: object, free: object, reserve: object, retry_ms: object = None) -> None: ...
 
 
-@row(
+@define_error(
     DiskFailed,
     Status.RESOURCE_EXHAUSTED,
-    message="{operation} on {path} failed: {detail}. The node stops. At its next start, it removes its ballast file "
-    "and its checkpoints. If that is too little, it waits until there is enough free space.",
-    remedy="Free some space, or enlarge the disk.",
+    message="{operation} on {path} failed: {detail}. The node is shutting down. On restart, it will delete its "
+    "checkpoints and its ballast file (reserved space), and wait for more free space if necessary.",
+    remedy="Free up space or enlarge the disk.",
 )
 def no_space_on_device(*, operation: object, path: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     scope=Scope.NODE,
-    message="Cluster {cluster_id} is running: node {node_id} at {address} has a leader, node {leader_id}. Salvage is "
-    "not needed.",
-    remedy="Start this node again, or replace it: see `quiesce nodes replace --help`.",
+    message="Cluster {cluster_id} does not need to be salvaged, because it is still running: node {node_id} at "
+    "{address} reports that node {leader_id} is the leader.",
+    remedy="Restart this node, or replace it: see `quiesce nodes replace --help`.",
 )
 def cluster_alive(*, cluster_id: object, node_id: object, address: object, leader_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
-    message="{path} has no data of node {node_id}, but node {witness} reports that this node was a member of cluster "
-    "{cluster_id}. Without its data, the node cannot take part under this id again.",
-    remedy="Start it with its original directory, or replace it: `quiesce nodes replace {node_id}`. In a container, "
-    "check that `quiesce nodes` shows a leader, and then start the container with an empty volume instead.",
+    message="{path} contains no data for node {node_id}, but node {witness} reports that it was already a member of "
+    "cluster {cluster_id}. A node that lost its data cannot rejoin with the same id.",
+    remedy="Start the node with its original data directory, or replace it with `quiesce nodes replace {node_id}`. "
+    "To replace a containerized node, check that `quiesce nodes` shows a leader, then restart the container with an "
+    "empty volume.",
 )
 def directory_lost(*, path: object, node_id: object, witness: object, cluster_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
     scope=Scope.NODE,
-    message="The log of node {node_id} ends at entry {last}, but node {leader_id} reports that this node acknowledged "
-    "entry {acknowledged}. The data directory was reset to an earlier state, or the disk lost synced data. "
-    "The node cannot take part any more.",
-    remedy="Replace it: `quiesce nodes replace {node_id}`. In a container, check that `quiesce nodes` shows a leader, "
-    "and then start the container with an empty volume instead.",
+    message="Node {node_id} cannot rejoin the cluster, because it lost part of its Raft log. The log ends at entry "
+    "{last}, but the node previously acknowledged entry {acknowledged} to node {leader_id}. Either the data directory "
+    "was rolled back, or the disk lost synced data.",
+    remedy="Replace the node with `quiesce nodes replace {node_id}`. To replace a containerized node, check that "
+    "`quiesce nodes` shows a leader, then restart the container with an empty volume.",
 )
 def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowledged: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Record cluster {cluster} (`{name}`) of database `{database}` is reserved for OrientDB's engine: exports "
-    "and imports skip its records. Nothing was written.",
+    message="Cannot write to record cluster {cluster} (`{name}`) in database `{database}`. It is reserved for "
+    "OrientDB's internal use, so exports and imports would skip the records. Nothing was written.",
     remedy="Use another record cluster, for example `default`.",
 )
 def engine_cluster(*, cluster: object, name: object, database: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
-    message="Node {node_id} cannot apply entry {index} of the log, which a newer version of Quiesce wrote: {detail}. "
-    "Nothing of the entry was applied.",
-    remedy="Upgrade Quiesce on this node and start it again.",
+    message="Node {node_id} cannot apply log entry {index}, which was written by a newer version of Quiesce: {detail}. "
+    "No part of the entry was applied.",
+    remedy="Upgrade Quiesce on this node and restart it.",
 )
 def upgrade_required(*, node_id: object, index: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
-    message="An older version of Quiesce wrote the data directory {path}, and this version cannot open it. Nothing "
-    "was changed.",
-    remedy="Move the data through a snapshot: start the cluster with the older version, stop its clients, and run "
-    "`quiesce backup`. Then run `quiesce restore latest --data restored` with this version, and give it the "
-    "address of the repository with --repository. For nodes on several machines, see `quiesce restore --help`.",
+    message="Data directory {path} was created by an older version of Quiesce, and is incompatible with this version. "
+    "Nothing was changed.",
+    remedy="To migrate the data, start the cluster with the older version, stop its clients, and run `quiesce backup`. "
+    "Then run `quiesce restore latest --data restored` with the new version, specifying the repository address with "
+    "`--repository`. For nodes on several machines, see `quiesce restore --help`.",
 )
 def data_directory_too_old(*, path: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
-    message="This version of Quiesce supports levels up to {supported}, and the cluster has level {level}. Nothing "
-    "was changed.",
-    remedy="Install version {version} or a newer one on this node, and start it again.",
+    message="This version of Quiesce is too old for the cluster. The cluster level (data format version) is {level}, "
+    "but this node only supports levels up to {supported}. Nothing was changed.",
+    remedy="Install version {version} or later on this node and restart it.",
 )
 def node_below_level(*, supported: object, level: object, version: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="The cluster has level {level}, and this request needs level {needed}. Nothing was changed.",
-    remedy="The level rises when all nodes run a version that supports it, unless it is held: see `quiesce nodes "
-    "level`.",
+    message="This request requires cluster level (data format version) {needed}, but the cluster is at level {level}. "
+    "Nothing was changed.",
+    remedy="Upgrade all nodes. The level then rises automatically, unless an operator has put it on hold: see `quiesce "
+    "nodes level`.",
 )
 def level_too_low(*, level: object, needed: object) -> None: ...

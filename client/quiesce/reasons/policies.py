@@ -9,19 +9,19 @@ from quiesce.errors import (
     Status,
     UnknownPolicy,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     UnknownPolicy,
     Status.NOT_FOUND,
     message="There is no policy `{policy}`.",
-    remedy="`quiesce policies` lists all policies.",
+    remedy="Run `quiesce policies` to list the policies.",
 )
 def unknown_policy(*, policy: object) -> None: ...
 
 
-@row(
+@define_error(
     PolicyExists,
     Status.ALREADY_EXISTS,
     message="Policy `{policy}` already exists.",
@@ -30,41 +30,41 @@ def unknown_policy(*, policy: object) -> None: ...
 def policy_exists(*, policy: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Policy `{policy}` already has continuous backup, and a cluster has only one such policy.",
-    remedy="To keep the changes in a second repository, give that policy --copy-to. To turn it off: `quiesce policies "
-    "update {policy} --no-continuous`.",
+    message="Continuous backup is already enabled in policy `{policy}`, and only one policy per cluster can use it.",
+    remedy="To archive changes to a second repository, add `--copy-to` to that policy. To use a different policy, "
+    "first run `quiesce policies update {policy} --no-continuous`.",
 )
 def continuous_policy_exists(*, policy: object) -> None: ...
 
 
-@row(
+@define_error(
     SnapshotPinned,
     Status.FAILED_PRECONDITION,
-    message="Snapshot `{snapshot_id}` in repository {repository} is pinned: {reason}.",
-    remedy="If it is no longer needed, run `quiesce snapshots unpin {snapshot_id} --repository {repository:shell}`, "
-    "which needs the right `purge`. The pin of a restore or a check ends with it.",
+    message="Cannot delete snapshot `{snapshot_id}` in repository {repository}, because it is pinned: {reason}.",
+    remedy="If a restore or check is using the snapshot, wait for it to finish. To remove the pin, run `quiesce "
+    "snapshots unpin {snapshot_id} --repository {repository:shell}`, which requires the `purge` right.",
 )
 def snapshot_pinned(*, snapshot_id: object, repository: object, reason: object) -> None: ...
 
 
-@row(
+@define_error(
     LastSnapshot,
     Status.FAILED_PRECONDITION,
-    message="Snapshot `{snapshot_id}` cannot be deleted: {owner} would have {left} complete snapshots of the same "
-    "databases in this repository, and must keep {wanted}.",
-    remedy="To delete it anyway, add `--force`, which needs the right `purge`.",
+    message="Snapshot `{snapshot_id}` cannot be deleted, because {owner} would have too few complete backups left "
+    "(remaining: {left}, required: {wanted}).",
+    remedy="To delete it anyway, add `--force`, which requires the `purge` right.",
 )
 def last_snapshot(*, snapshot_id: object, owner: object, left: object, wanted: object) -> None: ...
 
 
-@row(
+@define_error(
     SnapshotBeingRemoved,
     Status.FAILED_PRECONDITION,
     retryable=True,
     message="Snapshot `{snapshot_id}` in repository {repository} is being deleted by {by}.",
-    remedy="Choose another snapshot, or try again in a moment: if the deletion is abandoned, the snapshot stays.",
+    remedy="Choose another snapshot, or try again shortly in case the deletion is cancelled.",
 )
 def snapshot_being_removed(*, snapshot_id: object, repository: object, by: object) -> None: ...

@@ -20,180 +20,181 @@ from quiesce.errors import (
     UndoConflict,
     UnknownDatabase,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     DatabaseNotInSnapshot,
     message="There is no database `{database}` in snapshot {snapshot_id}.",
-    remedy="`quiesce snapshots list --readable` lists the databases of each snapshot. If the database was dropped, "
-    "choose an older one.",
+    remedy="Run `quiesce snapshots list --readable` to see the databases in each snapshot. If the database was "
+    "dropped, choose an older snapshot.",
 )
 def database_not_in_snapshot(*, database: object, snapshot_id: object) -> None: ...
 
 
-@row(
+@define_error(
     UnknownDatabase,
     message="There was no database `{database}` at log position {position}.",
-    remedy="If it was dropped, choose an earlier time, or use `--before` with the statement that has dropped it.",
+    remedy="If it was dropped, choose an earlier time, or use `--before` with the id of the statement that dropped it.",
 )
 def database_not_at_point(*, database: object, position: object) -> None: ...
 
 
-@row(
+@define_error(
     NotInSnapshot,
     Status.NOT_FOUND,
-    message="Database `{database}` has no {item} in the snapshot. Nothing was changed.",
-    remedy="Choose another snapshot, or look into this one: the console has the option `--snapshot`.",
+    message="The snapshot of database `{database}` contains no {item}. Nothing was changed.",
+    remedy="Choose another snapshot. To browse a snapshot, start the console with `--snapshot`.",
 )
 def not_in_snapshot(*, database: object, item: object) -> None: ...
 
 
-@row(
+@define_error(
     PartOfOtherDatabase,
     Status.FAILED_PRECONDITION,
-    message="A part of database `{database}` cannot be recovered, because its old record ids could name other "
-    "records: {detail}. Nothing was changed.",
-    remedy="Recover the whole database with `--as NAME`, without `--class` and `--record`. Then copy the records from "
-    "there.",
+    message="Cannot recover individual classes or records into database `{database}`, because the record ids in the "
+    "backup may now refer to different records: {detail}. Nothing was changed.",
+    remedy="Recover the whole database under a new name with `--as NAME`, omitting `--class` and `--record`. Then copy "
+    "the records that you need.",
 )
 def part_of_other_database(*, database: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RecordsConflict,
     Status.ABORTED,
-    message="The recovery has conflicts in {records}, such as {rid}: {detail}. Nothing was changed.",
-    remedy="`--dry-run` lists them. `--on-conflict skip` recovers the rest, and `--on-conflict overwrite` also "
-    "replaces the records that differ.",
+    message="The recovery conflicts with the current data in {records}, such as {rid}: {detail}. Nothing was changed.",
+    remedy="Use `--dry-run` to list the conflicts, `--on-conflict skip` to recover everything else, or `--on-conflict "
+    "overwrite` to also replace modified records with their backed-up versions.",
 )
 def records_conflict(*, records: object, rid: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     UndoConflict,
     Status.ABORTED,
-    message="The undo has conflicts in {records}, such as {rid}: {detail}. Nothing was changed.",
-    remedy="`--dry-run` lists them. Undo the later statements, too. Or `--on-conflict skip` reverts the rest, and "
-    "`--on-conflict overwrite` also replaces later values.",
+    message="The undo conflicts with later changes in {records}, such as {rid}: {detail}. Nothing was changed.",
+    remedy="Use `--dry-run` to list the conflicts, and undo the later statements first. Alternatively, use "
+    "`--on-conflict skip` to revert everything else, or `--on-conflict overwrite` to also overwrite the newer values.",
 )
 def undo_conflict(*, records: object, rid: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     SchemaChangeNotUndone,
     Status.FAILED_PRECONDITION,
-    message="Statement {statement} has changed the schema of database `{database}`, and an undo changes only records. "
-    "Nothing was changed.",
+    message="Cannot undo statement {statement}, because it changed the schema of database `{database}`. Only changes "
+    "to records can be undone. Nothing was changed.",
     remedy="{remedy}.",
 )
 def schema_change_not_undone(*, statement: object, database: object, remedy: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="The selected time contains statement {statement}, which is the undo of {undone}. Reverting it would "
-    "bring the undone changes back. Nothing was changed.",
-    remedy="To repeat or finish that undo, give an earlier `--since` that includes its statements. To undo only newer "
-    "statements, give a later one. To revert the undo itself, give its id.",
+    message="The selected time range includes an earlier undo: statement {statement}, which reverted {undone}. "
+    "Reverting that undo would reapply the original changes. Nothing was changed.",
+    remedy="To skip that undo, specify a later `--since`. To repeat or finish the undo, move `--since` back to "
+    "include the original statements. To revert the undo, specify its statement id.",
 )
 def undo_in_selection(*, statement: object, undone: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="The writes since the promotion of this cluster are not archived yet, so an undo could overwrite them.",
-    remedy="Resume the policy with continuous backup: `quiesce status` shows the command. Then repeat the undo.",
+    message="Cannot undo safely: writes made since this cluster was promoted have not been archived yet, so the undo "
+    "could overwrite them.",
+    remedy="Resume the continuous backup policy with the command that `quiesce status` shows, then retry the undo.",
 )
 def promotion_not_archived() -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Statement {statement} still writes, so an undo would revert only a part of it. Nothing was changed.",
-    remedy="Stop its client, or wait for its end. Then repeat the undo.",
+    message="Statement {statement} is still running, so an undo would revert only part of it. Nothing was changed.",
+    remedy="Wait for the statement to finish or stop the client that is running it, then retry the undo.",
 )
 def statement_running(*, statement: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Database `{database}` was dropped or replaced after statement {statement}. Nothing was changed.",
-    remedy="To get it as it was before the statement: `quiesce recover --before {statement} --database {database} "
-    "--as recovered`.",
+    message="Cannot undo statement {statement}, because database `{database}` was dropped or replaced afterwards. "
+    "Nothing was changed.",
+    remedy="To recover the database as it was before the statement, run `quiesce recover --before {statement} "
+    "--database {database} --as recovered`.",
 )
 def database_replaced_since(*, database: object, statement: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.ABORTED,
-    message="Other clients keep changing the records: {detail}.",
-    remedy="Pause these clients, and run the command again.",
+    message="Cannot complete the recovery, because other clients keep changing the records: {detail}.",
+    remedy="Pause those clients and run the command again.",
 )
 def recovery_contended(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     IndexNotInSnapshot,
     Status.FAILED_PRECONDITION,
-    message="Index `{index}` cannot be queried in a snapshot, which has only the definitions of indexes.",
-    remedy="Query its class with WHERE.",
+    message="Index `{index}` cannot be queried in a snapshot, because snapshots store only index definitions.",
+    remedy="Query the class with a WHERE clause instead.",
 )
 def index_not_in_snapshot(*, index: object) -> None: ...
 
 
-@row(
+@define_error(
     SnapshotReadOnly,
     Status.FAILED_PRECONDITION,
-    message="Database `{database}` is open in a snapshot, and a snapshot cannot be changed.",
-    remedy="Run the statement on the cluster.",
+    message="Cannot modify database `{database}`, because it was opened from a read-only snapshot.",
+    remedy="Run the statement on the live cluster instead.",
 )
 def snapshot_read_only(*, database: object) -> None: ...
 
 
-@row(
+@define_error(
     RecoveryTargetExists,
     message="Database `{database}` already exists. Nothing was changed.",
-    remedy="Add `--as NAME` to recover the database beside it, or `--replace`, which keeps the present one under "
-    "another name.",
+    remedy="Use `--as NAME` to recover under a different name, or `--replace` to replace the existing database, which "
+    "is renamed, not deleted.",
 )
 def recovery_target_exists(*, database: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The coordinator no longer has the uploaded file: it has waited too long, or another coordinator has "
-    "taken over.",
+    message="The uploaded file is no longer available, because the upload expired or another coordinator took over.",
     remedy="Run the command again.",
 )
 def upload_gone() -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.RESOURCE_EXHAUSTED,
-    message="The recovery needs more than {limit}.",
-    remedy="Recover less at a time, or restore the snapshot into a new cluster.",
+    message="The recovery exceeded the limit of {limit}.",
+    remedy="Recover less data at a time, or restore the snapshot into a new cluster.",
 )
 def recovery_too_large(*, limit: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.DATA_LOSS,
     message="The recovered database differs from the snapshot: {detail}. Nothing was changed.",
-    remedy="Run the recovery again. If this error returns, choose another snapshot.",
+    remedy="Run the recovery again. If the error persists, choose another snapshot.",
 )
 def recovered_database_differs(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RecoveryRefused,
     Status.FAILED_PRECONDITION,
     message="The recovery cannot run now: {detail}. Nothing was changed.",
@@ -202,16 +203,16 @@ def recovered_database_differs(*, detail: object) -> None: ...
 def recovery_refused(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RecoveryCancelled,
     Status.CANCELLED,
     message="Recovery {job_id} was cancelled. Nothing was changed.",
-    remedy="To start again, repeat the command.",
+    remedy="To restart it, run the command again.",
 )
 def recovery_cancelled(*, job_id: object) -> None: ...
 
 
-@row(
+@define_error(
     RecoveryInterrupted,
     Status.ABORTED,
     message="The recovery was interrupted: {detail}. Nothing was changed.",
@@ -220,12 +221,12 @@ def recovery_cancelled(*, job_id: object) -> None: ...
 def recovery_interrupted(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RecoveryUnfinished,
     Status.ABORTED,
     exit_code=ExitCode.UNKNOWN_OUTCOME,
     message="Recovery {job_id} did not finish: {detail}. It may have written some or all of its records.",
-    remedy="To do the rest, run it again with the same snapshot or statements, which `quiesce jobs show {job_id}` "
-    "names.",
+    remedy="To finish the recovery, run it again with the same snapshot or statements. You can look them up with "
+    "`quiesce jobs show {job_id}`.",
 )
 def recovery_unfinished(*, job_id: object, detail: object) -> None: ...

@@ -9,81 +9,81 @@ from quiesce.errors import (
     Status,
     UnknownSnapshot,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     UnknownSnapshot,
     message="Snapshot {snapshot_id} is no longer in repository {repository}: it was deleted while you were reading it.",
-    remedy="Open another snapshot. To keep one for as long as you need it, pin it: see `quiesce snapshots pin --help`.",
+    remedy="Open another snapshot. To protect a snapshot from deletion, pin it: see `quiesce snapshots pin --help`.",
 )
 def snapshot_deleted(*, snapshot_id: object, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.NOT_FOUND,
-    message="The coordinator has no repository named `{repository}`. It has: {known}.",
-    remedy="To add one, change `repositories` in the configuration of the coordinators. The address of a directory "
-    "contains a slash, such as `./backups`.",
+    message="The coordinator has no repository named `{repository}`. Configured repositories: {known}.",
+    remedy="Specify one of these names, or omit the repository to use the default. To add a repository, edit the "
+    "coordinator's `repositories` setting. If you meant a local directory, include a slash in the path, as in "
+    "`./backups`.",
 )
 def unknown_repository(*, repository: object, known: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
-    message="Object {object} could not be copied, because repository {repository} refuses it: {detail}.",
-    remedy="The snapshots that do not need this object are still copied.",
+    message="Object {object} could not be copied, because repository {repository} rejected it: {detail}.",
+    remedy="Snapshots that do not depend on this object will still be copied.",
 )
 def object_not_copied(*, object: object, repository: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
     message="Some objects in repository {repository} could not be deleted ({count} in all). The first failure was: "
     "{detail}.",
-    remedy="The deletion has continued with the other objects. Remove the lock or correct the permissions, and try "
-    "again.",
+    remedy="Other deletions were not affected. Remove the object lock or fix the permissions, then try again.",
 )
 def objects_not_deleted(*, repository: object, count: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
     message="Repository {repository} is encrypted: {detail}.",
-    remedy="Set QUIESCE_KEY_FILE to a file that contains one of its keys, or to its recovery kit.",
+    remedy="Set QUIESCE_KEY_FILE to the path of a key file or recovery kit for this repository.",
 )
 def repository_key_required(*, repository: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
     message="Repository {repository} is not encrypted, but QUIESCE_KEY_FILE is set.",
-    remedy="If it was encrypted before, it has been replaced: do not trust its snapshots. To use it without "
-    "encryption, set QUIESCE_PLAIN_REPOSITORIES={address} for each process that has a key.",
+    remedy="If the repository used to be encrypted, it has been replaced, and you should not trust its snapshots. If "
+    "it is meant to be unencrypted, set QUIESCE_PLAIN_REPOSITORIES={address} wherever QUIESCE_KEY_FILE is set.",
 )
 def repository_not_encrypted(*, repository: object, address: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryChanged,
-    message="Repository {repository} has changed: it was {expected}, and is now {actual}.",
-    remedy="Find out who changed it. If the change is intended, an administrator runs `quiesce repository accept "
-    "{address}`.",
+    message="Repository {repository} has changed unexpectedly: it was {expected}, and is now {actual}.",
+    remedy="Find out who changed it. If the change was intentional, run `quiesce repository accept {address}` as an "
+    "administrator.",
 )
 def repository_changed(*, repository: object, expected: object, actual: object, address: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
-    message="Repository {repository} locks snapshots for {actual} days, but the source of the copy for {expected} "
-    "days.",
-    remedy="Copy to a bucket with the same locks, or {remedy}.",
+    message="The destination repository {repository} locks snapshots against deletion for {actual} days, but the "
+    "source locks them for {expected} days.",
+    remedy="Copy to a bucket with the same lock period, or {remedy}.",
 )
 def copy_less_protected(*, repository: object, actual: object, expected: object, remedy: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
     message="Node {node_id} cannot write to the repository, but the coordinator can: {detail}.",
     remedy="Give the node the same access to the repository as the coordinator.",
@@ -91,82 +91,84 @@ def copy_less_protected(*, repository: object, actual: object, expected: object,
 def node_cannot_write(*, node_id: object, detail: object, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     RepositoryUnusable,
-    message="Node {node_id} refuses the repository, although the coordinator accepts it.",
-    remedy="Check that all nodes and coordinators have the same QUIESCE_KEY_FILE and QUIESCE_PLAIN_REPOSITORIES. The "
-    "node reports: {detail}.",
+    message="Node {node_id} rejected the repository, although the coordinator can use it.",
+    remedy="Check that QUIESCE_KEY_FILE and QUIESCE_PLAIN_REPOSITORIES are the same on all nodes and coordinators. The "
+    "node reported: {detail}.",
 )
 def node_refuses_repository(*, node_id: object, detail: object, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Snapshot {snapshot_id} in repository {repository} can be deleted too early: the lock of object {object} "
-    "ends {until}, not {promised}.",
-    remedy="Make a backup, and check the locks of the new snapshot.",
+    message="Snapshot {snapshot_id} in repository {repository} is not protected from deletion for long enough: object "
+    "{object} should be locked until {promised}, but its lock expires {until}.",
+    remedy="Take a new backup, and check the locks on the new snapshot.",
 )
 def snapshot_not_locked(
     *, snapshot_id: object, repository: object, object: object, until: object, promised: object
 ) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="Snapshot `{snapshot_id}` was not published: its object {object} was removed from repository {repository} "
-    "during the backup.",
-    remedy="Run the backup again. It uploads the missing objects.",
+    message="Snapshot `{snapshot_id}` could not be completed, because object {object} was removed from repository "
+    "{repository} during the backup.",
+    remedy="Run the backup again to upload the missing objects.",
 )
 def snapshot_object_gone(*, snapshot_id: object, object: object, repository: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.LIMIT,
-    message="The snapshot is too large: its {object} has {size} bytes, and the limit is {limit}.",
+    message="The snapshot is too large: its {object} is {size} bytes, and the limit is {limit} bytes.",
     remedy="Back up each database separately.",
 )
 def snapshot_too_large(*, object: object, size: object, limit: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.LIMIT,
-    message="The databases have {pages} pages, and a snapshot can have {limit}. Nothing was uploaded.",
+    message="The databases are too large for one snapshot: they contain {pages} pages, and the limit is {limit}. "
+    "Nothing was uploaded.",
     remedy="Back up each database separately, or move some databases to another cluster.",
 )
 def too_many_pages(*, pages: object, limit: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The snapshot was not published, because a restore would refuse its {object}: {detail}.",
-    remedy="Report this as a bug. If it is about one database, back up the others with --database.",
+    message="The snapshot was not saved, because its {object} is invalid and could not be restored: {detail}.",
+    remedy="Report this as a bug. If only one database is affected, back up the others with `--database`.",
 )
 def snapshot_unreadable(*, object: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     SeveralClusters,
     Status.FAILED_PRECONDITION,
-    message="Repository {repository} holds snapshots of several lineages.",
+    message="Cannot determine which backup to use, because repository {repository} contains backups of clusters with "
+    "separate histories.",
     remedy="Choose {clusters}.",
 )
 def several_clusters(*, repository: object, clusters: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Cluster {cluster_name} does not store snapshots in {repository}, because snapshot {snapshot_id} there "
+    message="Cannot back up cluster {cluster_name} to {repository}, because the existing snapshot {snapshot_id} "
     "{detail}.",
-    remedy="To get that data back, restore it: `quiesce restore {snapshot_id} {option} --data restored`. To continue "
-    "with the present data, accept the loss: `quiesce snapshots accept-loss {option}`.",
+    remedy="To get the data in that snapshot back, run `quiesce restore {snapshot_id} {option} --data restored`. To "
+    "keep the current data and resume backups, run `quiesce snapshots accept-loss {option}`.",
 )
 def lineage_conflict(
     *, cluster_name: object, repository: object, snapshot_id: object, detail: object, option: object

@@ -12,107 +12,107 @@ from quiesce.errors import (
     Scope,
     Status,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} at {address} already holds data. A snapshot can be restored into new nodes only.",
-    remedy="If an earlier restore has loaded this node, it may have accepted writes since, so keep its data: `quiesce "
-    "status` shows whether its cluster serves. For another restore, start other nodes with empty data "
-    "directories.",
+    message="Cannot restore into node {node_id} at {address}, because it already contains data.",
+    remedy="Start new nodes with empty data directories. If this node was restored earlier, do not delete its data, "
+    "because it may have accepted writes since then. Run `quiesce status` to check whether its cluster is in service.",
 )
 def not_awaiting_restore(*, node_id: object, address: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} is being restored by another command.",
-    remedy="Wait until that command has ended, or stop it and repeat this one.",
+    message="Another restore is already running on node {node_id}.",
+    remedy="Wait for it to finish, or stop it and try again.",
 )
 def restore_running(*, node_id: object) -> None: ...
 
 
-@row(
+@define_error(
     RestoreNodeUnreachable,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
     message="The coordinator cannot reach the node at {address}: {detail}.",
-    remedy="Start the node or open its port, and repeat the restore.",
+    remedy="Check that the node is running and its port is open, then retry the restore.",
 )
 def restore_node_unreachable(*, address: object, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RestoreIncomplete,
     Status.ABORTED,
     exit_code=ExitCode.UNAVAILABLE,
     message="The restore is incomplete. {state}. {detail}.",
-    remedy="Do not empty any node. Correct the cause, and finish the restore with the same command, or with "
-    "`{command}`.",
+    remedy="Do not delete the data on any node. Fix the problem, then finish the restore by running the same command "
+    "again, or `{command}`.",
 )
 def restore_incomplete(*, state: object, detail: object, command: object) -> None: ...
 
 
-@row(
+@define_error(
     RestoreDiffers,
     Status.FAILED_PRECONDITION,
-    message="An earlier restore is incomplete, and had another recovery point or other options. {state}.",
-    remedy="All nodes of a cluster must start with the same data. Finish the earlier restore with `{command}`.",
+    message="An earlier restore with a different recovery point or different options is still incomplete. {state}.",
+    remedy="All nodes must start with the same data, so finish the earlier restore with `{command}`.",
 )
 def restore_differs(*, state: object, command: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} has no data, and no record of an unfinished restore of cluster {cluster_id}. It may have "
-    "been a member that has lost its disk, so it cannot take part under this id again.",
-    remedy="Start it with its original directory, or replace it: see `quiesce nodes replace --help`.",
+    message="Node {node_id} cannot join cluster {cluster_id} with an empty data directory. The node may have lost "
+    "its disk, and rejoining with the same id would be unsafe.",
+    remedy="Start the node with its original data directory, or replace it: see `quiesce nodes replace --help`.",
 )
 def node_not_prepared(*, node_id: object, cluster_id: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} trusts the certificate authority of cluster {cluster}, so each cluster would accept the "
-    "certificates of the other.",
-    remedy="Give staging its own: `quiesce init` with --from-kit and --staging creates one.",
+    message="Cannot use node {node_id} for staging, because it trusts the certificate authority of cluster {cluster}. "
+    "The two clusters would accept each other's certificates.",
+    remedy="Create a separate certificate authority for staging by running `quiesce init` with `--from-kit` and "
+    "`--staging`.",
 )
 def staging_shares_authority(*, node_id: object, cluster: object) -> None: ...
 
 
-@row(
+@define_error(
     OutOfService,
     scope=Scope.COMMAND,
-    message="Node {node_id} is waiting for a snapshot to be restored. It cannot answer this request.",
+    message="Node {node_id} cannot serve this request, because it is waiting for a snapshot to be restored.",
     remedy="Try again after the restore.",
 )
 def awaiting_restore(*, node_id: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="The nodes have no data, and wait for a restore.",
-    remedy="Run `quiesce restore --at end`, or wait until the restore has ended.",
+    message="The nodes are empty and waiting for a restore.",
+    remedy="Run `quiesce restore --at end`. If a restore is already running, wait for it to finish.",
 )
 def cluster_awaits_restore() -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="A worker process of the restore {detail}.",
-    remedy="Check the free memory, and repeat the restore with fewer workers.",
+    message="A restore worker process {detail}.",
+    remedy="Check the available memory, and retry the restore with fewer workers.",
 )
 def restore_worker_failed(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Index `{index}` of database `{database}` cannot be restored: {detail}. Nothing was restored.",
@@ -121,18 +121,19 @@ def restore_worker_failed(*, detail: object) -> None: ...
 def index_not_restored(*, index: object, database: object, detail: object, option: object) -> None: ...
 
 
-@row(
+@define_error(
     DamagedStore,
-    message="The restored store differs from the snapshot in database {databases}: {detail}. Nothing was restored.",
+    message="The restored data for database {databases} does not match the snapshot: {detail}. Nothing was restored.",
     remedy="Restore another snapshot, or add `{option}` to restore the other databases.",
 )
 def database_not_restored(*, databases: object, detail: object, option: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Snapshot {snapshot_id} has only a part of database `{database}`, which was being imported.",
+    message="Snapshot {snapshot_id} contains only part of database `{database}`, because it was taken while the "
+    "database was being imported.",
     remedy="Choose a later snapshot.",
 )
 def database_incomplete(*, snapshot_id: object, database: object) -> None: ...

@@ -12,111 +12,112 @@ from quiesce.errors import (
     Status,
     SwitchoverNotReady,
 )
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="This cluster is {role}, so it accepts no changes and makes no backups.",
-    remedy="Use the context or the addresses of the primary. To change the roles, see `quiesce standby --help`.",
+    message="Writes and backups are not allowed, because this cluster is {role}.",
+    remedy="Connect to the primary cluster instead. To switch roles, see `quiesce standby --help`.",
 )
 def read_only_cluster(*, role: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The standby cannot follow: {detail}.",
-    remedy="Make a backup of the primary, and create the standby again: see `quiesce standby --help`.",
+    message="The standby cannot replicate from the primary: {detail}.",
+    remedy="Take a new backup of the primary and recreate the standby: see `quiesce standby --help`.",
 )
 def standby_stopped(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
-    message="The archive has a change that a newer version of Quiesce wrote. It was not applied.",
-    remedy="Upgrade the nodes and the coordinators of the standby.",
+    message="The standby cannot apply an archived change, because it was written by a newer version of Quiesce.",
+    remedy="Upgrade the standby's nodes and coordinators.",
 )
 def standby_outdated() -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.ABORTED,
-    message="The archive follower has failed: {detail}. The coordinator starts another one.",
-    remedy="If this repeats, check the repository.",
+    message="The standby's replication process failed: {detail}. The coordinator will restart it.",
+    remedy="If this keeps happening, check the repository.",
 )
 def follower_failed(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     SwitchoverNotReady,
     Status.FAILED_PRECONDITION,
-    message="The cluster still accepts writes, because a standby may not be able to take over. {detail}.",
-    remedy="Correct the cause, and repeat the command, perhaps with a longer `--wait`. To stop the writes anyway, use "
+    message="The primary was not demoted and still accepts writes, because a standby may not be ready to take over. "
+    "{detail}.",
+    remedy="Fix the problem and try again, with a longer `--wait` if necessary. To demote the primary anyway, use "
     "`--force`.",
 )
 def switchover_not_ready(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The promotion of this standby was interrupted after it had replaced its primary, so no cluster accepts "
+    message="The promotion of this standby was interrupted partway, so neither the standby nor the old primary accepts "
     "writes.",
-    remedy="Repeat the promotion with the same token.",
+    remedy="To finish the promotion, run it again with the same token.",
 )
 def promotion_unfinished() -> None: ...
 
 
-@row(
+@define_error(
     StandbyObsolete,
     Status.FAILED_PRECONDITION,
     message="This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes.",
-    remedy="Use the other cluster, or restore its backup if it is lost too. If it is only a trial, or to give up its "
-    "writes, promote this standby with `--force --allow-obsolete`.",
+    remedy="Use the new primary, or restore it from its backups. To promote this standby anyway, without the new "
+    "primary's writes, use `--force --allow-obsolete`.",
 )
 def standby_obsolete(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     StandbyNotReady,
     Status.FAILED_PRECONDITION,
     message="The standby was not promoted, because it has not caught up: {detail}.",
-    remedy="Repeat the command. To give up what the standby may lack, use `--force --without-catch-up`. In a planned "
-    "switchover, you can also cancel the demotion of the primary.",
+    remedy="Try again. To promote it now and lose any writes that it has not applied, use `--force "
+    "--without-catch-up`. In a planned switchover, you can also cancel the demotion of the primary.",
 )
 def standby_not_ready(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     RoleChangeRefused,
     Status.FAILED_PRECONDITION,
-    message="The role of the cluster was not changed: {detail}.",
+    message="Cannot change the cluster's role: {detail}.",
     remedy="Check the role of each site with `quiesce status`, and see `quiesce standby --help`.",
 )
 def role_change_refused(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     StandbyWasPromoted,
     Status.FAILED_PRECONDITION,
-    message="Cluster {cluster_id} has taken over from the primary, so this cluster must not accept writes.",
-    remedy="Use that cluster, and repeat its promotion if that was interrupted. If it is stopped for good, use "
-    "--force; a standby also needs --allow-obsolete.",
+    message="This cluster must not accept writes, because cluster {cluster_id} has taken over as the primary.",
+    remedy="Use the new primary. If its promotion was interrupted, run the promotion again. If the new primary is "
+    "permanently shut down, override this check with `--force` (on a standby, also add `--allow-obsolete`).",
 )
 def standby_was_promoted(*, cluster_id: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The marker {marker} in repository {repository} is not signed under the certificate authority of this "
-    "cluster.",
-    remedy="Check whether a standby was promoted.",
+    message="Marker {marker} in repository {repository} claims that a standby was promoted, but its signature cannot "
+    "be verified with this cluster's certificate authority.",
+    remedy="Check whether a standby really was promoted.",
 )
 def promotion_not_trusted(*, marker: object, repository: object) -> None: ...

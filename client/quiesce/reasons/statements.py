@@ -1,77 +1,77 @@
 """Errors about SQL statements and transactions."""
 
 from quiesce.errors import NotApplied, PositionTaken, QuiesceError, Status
-from quiesce.reasons.declaration import row
+from quiesce.reasons.declaration import define_error
 
 
-@row(
+@define_error(
     NotApplied,
     Status.RESOURCE_EXHAUSTED,
-    message="The statement needs too much memory: the limit is {limit} {unit} for {purpose}.",
-    remedy="To stay below it, {remedy}.",
+    message="The statement needs too much memory: it exceeds the limit of {limit} {unit} for {purpose}.",
+    remedy="To stay within the limit, {remedy}.",
 )
 def statement_too_large(*, limit: object, unit: object, purpose: object, remedy: object) -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.INVALID_ARGUMENT,
-    message="Wrong use of a transaction or a script: {detail}.",
-    remedy="A transaction begins once, and ends with one commit or rollback.",
+    message="Invalid use of a transaction or script: {detail}.",
+    remedy="Begin each transaction once, and end it with a single commit or rollback.",
 )
 def invalid_transaction(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="No database is selected.",
-    remedy="Select one with USE name. LIST DATABASES shows all databases.",
+    remedy="Select one with `USE name`. Run LIST DATABASES to see the available databases.",
 )
 def no_database_chosen() -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="MATCHES needs the distribution quiesce-core, and only the client is installed.",
-    remedy="Install the wheel of quiesce-core into this environment, or use LIKE.",
+    message="MATCHES requires the quiesce-core package, which is not installed.",
+    remedy="Install the quiesce-core wheel in this environment, or use LIKE instead.",
 )
 def core_distribution_missing() -> None: ...
 
 
-@row(
+@define_error(
     NotApplied,
     Status.INVALID_ARGUMENT,
-    message="The parameters do not fit the statement: {detail}.",
-    remedy="Give a sequence with one value for each `?`, or a mapping with one value for each `:name`.",
+    message="Invalid statement parameters: {detail}.",
+    remedy="Pass a sequence with one value for each `?`, or a mapping with one value for each `:name`.",
 )
 def wrong_parameters(*, detail: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.DATA_LOSS,
-    message="Database `{database}` is not consistent. Problems: {problems}.",
+    message="Database `{database}` failed the consistency check. Problems: {problems}.",
     remedy="Correct the listed records, or recover them from a snapshot.",
 )
 def check_failed(*, database: object, problems: object) -> None: ...
 
 
-@row(
+@define_error(
     PositionTaken,
     Status.ABORTED,
-    message="The next record in record cluster {cluster} gets position {actual}, not {expected}, because other "
-    "clients write to it too.",
-    remedy="Read the definition of the database again, then try again.",
+    message="Cannot create the record at position {expected} in record cluster {cluster}, because of concurrent "
+    "inserts. The next free position is {actual}.",
+    remedy="Reload the database definition to get the current position, then try again.",
 )
 def position_taken(*, cluster: object, actual: object, expected: object) -> None: ...
 
 
-@row(
+@define_error(
     QuiesceError,
     Status.INVALID_ARGUMENT,
     message="{path} cannot be read: {detail}.",
-    remedy="Give a readable file in UTF-8.",
+    remedy="Specify a readable, UTF-8 encoded file.",
 )
 def unreadable_script(*, path: object, detail: object) -> None: ...

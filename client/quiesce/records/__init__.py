@@ -1,8 +1,8 @@
-"""Records: ids, documents with OrientDB's types, and the operations of a write.
+"""The data model: record ids, documents with OrientDB's types, and write operations.
 
-Start with `Record` and `operations.py`. The body of a record is the JSON of OrientDB's export, so every
-type must survive `encode_document` and `decode_document`. `schema.py` has the model of a schema. Nothing here reads
-or writes a database.
+Start with `Record` and `operations.py`; `schema.py` models a database schema. A record's body is stored as JSON in
+OrientDB's export format, so every type must survive a round trip through `encode_document` and `decode_document`.
+Nothing in this package reads or writes a database.
 """
 
 from quiesce.records.decoding import decode_document

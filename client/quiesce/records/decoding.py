@@ -1,7 +1,10 @@
-"""Read documents from the JSON of an OrientDB export, with the types that `@fieldTypes` names.
+"""Decodes record bodies, which are JSON in OrientDB's export format, into Python values.
 
-The nodes do not compare values with their types when they store a body. So a value that does not fit its type is read
-as plain JSON, as in OrientDB. Otherwise one such record would make its whole class unreadable.
+Types that JSON cannot express are listed in the body's `@fieldTypes` string as one-letter type codes, such as
+`born=t` for a DATETIME. The item types of a collection are described by a "shape"; see shapes.py.
+
+The nodes do not check values against their type codes when they store a body. A value that does not match its type is
+therefore decoded as plain JSON, as in OrientDB. Otherwise one such record would make its whole class unreadable.
 """
 
 from __future__ import annotations
@@ -36,14 +39,15 @@ from quiesce.records.types import (
     Short,
 )
 
-# Keep the text of each field: a decimal that becomes a float in between loses digits.
+# Splits a document into the raw JSON of each field, because a decimal would lose digits if parsed as a float first.
 split_document = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_json_object = msgspec.json.Decoder(dict[str, Any]).decode
 _decode_raw_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_json = msgspec.json.Decoder().decode
 _decode_string = msgspec.json.Decoder(str).decode
 _NULL = b"null"
-# A test compares these with the bounds that the nodes check, in core/native/src/record.rs.
+_DAY_MS = 86_400_000
+# A test keeps these limits equal to the limits that the nodes enforce in core/native/src/record.rs.
 _MAX_NUMBER_CHARACTERS = 4_000
 _MAX_EXPONENT_DIGITS = 4
 _DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
@@ -53,11 +57,11 @@ _LINK_ARRAY_TEXT = re.compile(rb'\[(?:"#[0-9]{1,10}+:[0-9]{1,19}+"[, ]*+)*+\]')
 
 
 def decode_document(body: bytes, *, where: str = "the record") -> Document:
-    """Return the fields of a document's body, with `@class`. This is the inverse of `encode_document`.
+    """Decode a document body into its fields, including `@class`. This is the inverse of `encode_document`.
 
     Args:
         body: JSON in the format of an OrientDB export.
-        where: the record, as errors name it.
+        where: how error messages refer to the record.
 
     Raises:
         InvalidDocument: the body is not a JSON object.
@@ -75,31 +79,35 @@ def choose_field_decoder(field_types: bytes, name: str) -> Callable[[bytes], Any
     """Return the function that decodes the JSON of one field in the same way as `decode_document`.
 
     Args:
-        field_types: the JSON of the document's `@fieldTypes`, or no bytes. It is cached, so it should be short.
-        name: the name of the field. It must not contain `=`, because its type could then depend on other fields.
+        field_types: the raw JSON of the document's `@fieldTypes`, or b"" if it has none. It becomes a cache key, so
+            it should be short.
+        name: the field name. It must not contain `=`, because the field's type could then depend on other fields.
     """
     code, shape = _find_field_type(field_types, name)
     if shape is not None:
         return partial(_decode_by_shape, shape=parse_field_shape(shape, code))
-    return (lambda text: _decode_by_type_code(text, code)) if code else _decode_inferring_type
+    if code:
+        return lambda text: _decode_by_type_code(text, code)
+    return _decode_inferring_type
 
 
 def stream_field_links(field_types: bytes, name: str, text: bytes) -> Iterator[RID] | None:
-    """Return the links of a LINKBAG or LINKLIST, which are decoded one by one. Return None for any other field."""
+    """Return a lazy iterator over the links of a LINKBAG (`g`) or LINKLIST (`z`), or None for any other field."""
     code, shape = _find_field_type(field_types, name)
-    # All items are checked first, because a single item that is no link turns the others into strings.
+    # Check all items up front, because if any item is not a link, the others are decoded as plain strings.
     if code not in ("g", "z") or shape is not None or not _LINK_ARRAY_TEXT.fullmatch(text):
         return None
     return (RID(int(link[1]), int(link[2])) for link in _LINK_TEXT.finditer(text))
 
 
 def _find_field_type(field_types: bytes, name: str) -> tuple[str, str | None]:
+    """Return a field's type code ("" if it has none) and its unparsed shape (None if it has none)."""
     codes, shapes = _read_field_types({"@fieldTypes": msgspec.Raw(field_types or _NULL), name: msgspec.Raw()})
     return codes.get(name, ""), shapes.get(name)
 
 
 def _try_decode_untyped(body: bytes) -> Document | None:
-    """Return the fields if all values have JSON's own types, otherwise None. This takes a quarter of the time."""
+    """Decode a body that uses only plain JSON types, or return None. This fast path takes a quarter of the time."""
     # `in` is much slower for short bytes, because it first tries to read its operand as an integer.
     if body.find(b"@fieldTypes") >= 0 or body.find(b'"@type"') >= 0:
         return None
@@ -111,6 +119,7 @@ def _try_decode_untyped(body: bytes) -> Document | None:
 
 
 def _decode_typed_document(fields: dict[str, msgspec.Raw]) -> Document:
+    """Decode the raw JSON of each field according to the document's `@fieldTypes`, and omit the reserved keys."""
     document = Document()
     codes, shapes = _read_field_types(fields)
     for name, raw in fields.items():
@@ -119,19 +128,19 @@ def _decode_typed_document(fields: dict[str, msgspec.Raw]) -> Document:
         text = bytes(raw)
         code = codes.get(name, "")
         if name == "@class":
-            # Older versions stored embedded documents whose class is not a string. No type code applies to it.
+            # Keep only a string or null: older versions stored embedded documents whose class was another JSON
+            # value. Type codes do not apply to the class.
             if text[0] in b'"n':
                 document[name] = _decode_json(text)
-            continue
-        document[name] = (
-            _decode_by_shape(text, parse_field_shape(shapes[name], code))
-            if name in shapes
-            else _decode_by_type_code(text, code)
-        )
+        elif name in shapes:
+            document[name] = _decode_by_shape(text, parse_field_shape(shapes[name], code))
+        else:
+            document[name] = _decode_by_type_code(text, code)
     return document
 
 
 def _read_field_types(fields: dict[str, msgspec.Raw]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the type codes and the shapes by field name. Both are empty unless `@fieldTypes` is a string."""
     if "@fieldTypes" not in fields:
         return {}, {}
     try:
@@ -141,7 +150,7 @@ def _read_field_types(fields: dict[str, msgspec.Raw]) -> tuple[dict[str, str], d
 
 
 def _decode_by_type_code(text: bytes, code: str) -> Any:
-    """Return a value of the type with the given code, or the plain JSON value if it does not fit the type."""
+    """Decode a value according to its type code. Fall back to plain JSON if the value does not match the type."""
     decode = _DECODERS.get(code)
     if decode is None or text == _NULL:
         return _decode_inferring_type(text)
@@ -149,12 +158,12 @@ def _decode_by_type_code(text: bytes, code: str) -> Any:
         return decode(text)
     except (msgspec.DecodeError, ValueError, ArithmeticError, QuiesceError):
         value = _decode_inferring_type(text)
-        # A larger integer can only be written back as a DECIMAL.
+        # An integer of more than 64 bits can only be written back as a DECIMAL.
         return Decimal(value) if type(value) is int and not -(1 << 63) <= value < 1 << 63 else value
 
 
 def _decode_by_shape(text: bytes, shape: Shape) -> Any:
-    """Return a value of the given shape. Shapes use the type codes of @fieldTypes."""
+    """Decode a value and, recursively, its items according to the type codes in `shape`."""
     if shape.plain or text[0] not in b"{[":
         return _decode_by_type_code(text, shape.code)
     if text[0] == ord("["):
@@ -190,12 +199,12 @@ def _parse_float_or_decimal(text: str) -> float | Decimal:
 
 
 def _unquote_number(text: bytes) -> str:
-    """Return the digits of a number. Exports of 1.7 and earlier quote numbers that JSON lacks, such as "NaNd"."""
+    """Return the text of a number. OrientDB 1.7 and earlier quote numbers that JSON cannot express, such as "NaNd"."""
     return _decode_string(text).rstrip("df") if text[0] == ord('"') else text.decode()
 
 
 def _make_integer_decoder(integer_type: type[int], bits: int) -> Callable[[bytes], int]:
-    limit = 1 << bits - 1
+    limit = 1 << (bits - 1)
 
     def decode_integer(text: bytes) -> int:
         value = integer_type(_unquote_number(text))
@@ -208,7 +217,7 @@ def _make_integer_decoder(integer_type: type[int], bits: int) -> Callable[[bytes
 
 def _decode_decimal(text: bytes) -> Decimal:
     value = Decimal(_unquote_number(text))
-    # The nodes check the bounds of numbers, but not of numbers in quotes.
+    # The nodes check the bounds of unquoted numbers only.
     if text[0] == ord('"') and not _is_within_bounds(value):
         raise ValueError("the number is out of bounds")
     return value
@@ -232,7 +241,7 @@ def _decode_float(text: bytes) -> Float:
 
 def _decode_datetime(text: bytes) -> datetime | Instant:
     if text[:1] == b'"' and (match := _DATETIME_TEXT.fullmatch(_decode_string(text))):
-        # Engines write a DATETIME in an embedded document as text without a time zone. The default is UTC.
+        # OrientDB writes a DATETIME in an embedded document as a string without a time zone. Assume UTC.
         return datetime.fromisoformat(f"{match[1]}T{match[2]}.{match[3] or '000'}+00:00")
     millis = _decode_millis(text)
     try:
@@ -243,17 +252,17 @@ def _decode_datetime(text: bytes) -> datetime | Instant:
 
 def _decode_date(text: bytes) -> date | Instant:
     millis = _decode_millis(text)
-    if millis % 86_400_000:
-        # The midnight of another time zone. As a `date`, it would be written back as another instant.
+    if millis % _DAY_MS:
+        # This is midnight in a time zone other than UTC. A `date` would be written back as a different instant.
         return _decode_datetime(b"%d" % millis)
     try:
-        return EPOCH.date() + timedelta(days=millis // 86_400_000)
+        return EPOCH.date() + timedelta(days=millis // _DAY_MS)
     except OverflowError:
         return Instant(millis)
 
 
 def _decode_byte_or_binary(text: bytes) -> int | bytes:
-    """Read code `b`, which stands for two types: a number or a string too short for base64 is a BYTE, others BINARY."""
+    """Decode the ambiguous type code `b`: BYTE for a number or a string too short for base64, otherwise BINARY."""
     if text[0] != ord('"'):
         return _decode_byte(text)
     content = _decode_string(text)
@@ -285,6 +294,7 @@ def _decode_embedded_set(text: bytes) -> set[Any] | EmbeddedSet:
 
 
 def _build_set(items: list[Any]) -> set[Any] | EmbeddedSet:
+    """Return a Python set, or an EmbeddedSet if the items are unhashable or Python considers some of them equal."""
     try:
         unique = set(items)
     except TypeError:

@@ -1,4 +1,7 @@
-"""Write documents as the JSON of an OrientDB export, with their types in `@fieldTypes`."""
+"""Encodes Python values as record bodies, which are JSON in OrientDB's export format.
+
+Types that JSON cannot express are listed in the body's `@fieldTypes` string. decoding.py does the reverse.
+"""
 
 from __future__ import annotations
 
@@ -38,46 +41,51 @@ _DAY_MS = 86_400_000
 
 _encode_json = msgspec.json.Encoder().encode
 
-# A written value: its JSON, its code in @fieldTypes ("" if OrientDB infers the type), and its shape inside a
-# collection. OrientDB keeps no types inside collections; see quiesce.records.shapes.
+# (JSON, type code, shape). The type code goes into @fieldTypes, and is "" if OrientDB infers the type. The shape
+# describes the value inside a collection, where OrientDB does not record types; see quiesce.records.shapes.
+# This is a plain tuple because one is created for every value.
 _EncodedValue = tuple[bytes, str, str]
 
 
 class _UnencodableValue(Exception):
-    """A value cannot be written. `path` leads to the value, innermost name first."""
+    """A value cannot be encoded. Each enclosing field or item appends itself to `path` as the error propagates."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail)
         self.path: list[str] = []
 
+    def format_path(self) -> str:
+        """Return the location of the value in its document, such as `address.lines[0]`."""
+        return "".join(reversed(self.path)).lstrip(".")
+
 
 def encode_document(document: Mapping[str, Any], *, where: str = "the write") -> bytes:
     """Return a document's body: UTF-8 JSON with `@class` first and `@fieldTypes` last.
 
-    A datetime is truncated to milliseconds, because OrientDB stores nothing finer.
+    A datetime is truncated to milliseconds, which is OrientDB's precision.
 
     Args:
-        document: the fields; `@class` is the name of the class.
-        where: the record, as errors name it.
+        document: the fields, with the class name under `@class`.
+        where: how error messages refer to the record.
 
     Raises:
-        InvalidDocument: OrientDB's format cannot hold a name or value. The error names its path.
+        InvalidDocument: a name or value cannot be represented in OrientDB's format. The error includes its path.
     """
     try:
         return b"{" + b",".join(_encode_fields(document)) + b"}"
     except _UnencodableValue as error:
-        field_path = "".join(reversed(error.path)).lstrip(".")
+        field_path = error.format_path()
         raise InvalidDocument(where=where, detail=f"{field_path}: {error}" if field_path else str(error)) from None
     except RecursionError:
         raise InvalidDocument(where=where, detail="it is nested too deeply") from None
 
 
 def encode_columns(columns: Mapping[str, Any], *, where: str) -> bytes:
-    """Return computed values as `encode_document` writes fields, but with any names. Raises InvalidDocument."""
+    """Encode computed columns like `encode_document`, but allow any column name. Raises InvalidDocument."""
     try:
         return b"{" + b",".join(_encode_fields(columns, _encode_string)) + b"}"
     except _UnencodableValue as error:
-        raise InvalidDocument(where=where, detail=f"{''.join(reversed(error.path)).lstrip('.')}: {error}") from None
+        raise InvalidDocument(where=where, detail=f"{error.format_path()}: {error}") from None
 
 
 def encode_key(values: Sequence[Any]) -> bytes:
@@ -93,11 +101,19 @@ def encode_key(values: Sequence[Any]) -> bytes:
 
 
 def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], bytes] | None = None) -> Iterable[bytes]:
+    """Yield the `"name":value` members of a document's JSON object: `@class`, the fields, and then `@fieldTypes`.
+
+    `@fieldTypes` preserves the types that JSON cannot express. It lists a one-letter type code for each such field,
+    and for a collection also a "shape", which is a string that describes the types of its items.
+
+    By default, names must be valid OrientDB field names. Pass `encode_name` to encode them without that check.
+    """
     if (class_name := document.get("@class")) is not None:
         if not is_string(class_name):
-            raise _UnencodableValue("@class is not text")
+            raise _UnencodableValue("@class must be a string")
         yield b'"@class":' + _encode_string(class_name)
-    types: list[str] = []
+
+    type_entries: list[str] = []
     for name, value in document.items():
         if name == "@class":
             continue
@@ -108,33 +124,35 @@ def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], byt
             error.path.append(f".{name}")
             raise
         if encode_name is not None and not FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
-            # It cannot stand in the list of types.
+            # The name contains a separator character, so it cannot be listed in @fieldTypes.
             code = shape = ""
         if code:
-            types.append(f"{name}={code}")
+            type_entries.append(f"{name}={code}")
+        # A one-letter shape only repeats the type code. A longer one describes the items of a collection.
         if len(shape) > 1:
-            types.append(f"{name}{SHAPE_SEPARATOR}{shape}")
+            type_entries.append(f"{name}{SHAPE_SEPARATOR}{shape}")
         yield key + b":" + text
-    if types:
-        yield b'"@fieldTypes":' + _encode_string(",".join(types))
+
+    if type_entries:
+        yield b'"@fieldTypes":' + _encode_string(",".join(type_entries))
 
 
 def _encode_field_name(name: object) -> bytes:
     if not isinstance(name, str) or not name:
-        raise _UnencodableValue("the name of a field must be a text that is not empty")
+        raise _UnencodableValue("a field name must be a non-empty string")
     if name[0] == "@":
-        raise _UnencodableValue("a name with @ in front is OrientDB's own")
+        raise _UnencodableValue("field names that start with @ are reserved by OrientDB")
     if not FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
-        raise _UnencodableValue("OrientDB allows no blank, comma, colon or = in the name of a field")
+        raise _UnencodableValue("OrientDB does not allow spaces, commas, colons or = in a field name")
     return _encode_string(name)
 
 
 def _encode_string(value: str) -> bytes:
     try:
-        # msgspec refuses subclasses of str, such as a RID that is the key of a map.
+        # msgspec rejects subclasses of str, such as a RID used as a map key.
         return _encode_json(value if type(value) is str else str.__str__(value))
     except UnicodeEncodeError:
-        raise _UnencodableValue("it holds half of a surrogate pair, which is no character") from None
+        raise _UnencodableValue("the string contains an unpaired surrogate, which is not valid Unicode") from None
 
 
 def _encode_value(value: Any) -> _EncodedValue:
@@ -150,7 +168,7 @@ def _normalize_items(items: Iterable[Any]) -> list[Any]:
 
 
 def _reject_unsupported_type(value: Any) -> _EncodedValue:
-    raise _UnencodableValue(f"OrientDB has no type for Python's {type(value).__name__}")
+    raise _UnencodableValue(f"the Python type {type(value).__name__} has no OrientDB equivalent")
 
 
 def _make_untyped_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], _EncodedValue]:
@@ -164,16 +182,17 @@ def _make_typed_encoder(code: str, encode: Callable[[Any], bytes]) -> Callable[[
 def _encode_integer(value: int) -> _EncodedValue:
     if -(1 << 31) <= value < 1 << 31:
         return b"%d" % value, "", ""
-    # In a collection, the size of the number shows that it is a LONG.
+    # No shape is needed, because the magnitude of the number already shows that it is a LONG.
     return _make_integer_encoder(64)(value), "l", ""
 
 
 def _encode_long(value: int) -> _EncodedValue:
-    return _make_integer_encoder(64)(value), "l", "l" if -(1 << 31) <= value < 1 << 31 else ""
+    shape = "l" if -(1 << 31) <= value < 1 << 31 else ""
+    return _make_integer_encoder(64)(value), "l", shape
 
 
 def _make_integer_encoder(bits: int) -> Callable[[int], bytes]:
-    limit = 1 << bits - 1
+    limit = 1 << (bits - 1)
 
     def encode_bounded_integer(value: int) -> bytes:
         if not -limit <= value < limit:
@@ -186,7 +205,10 @@ def _make_integer_encoder(bits: int) -> Callable[[int], bytes]:
 
 
 def _encode_double(value: float) -> _EncodedValue:
-    return _encode_number(value, repr(float(value))), "d", "" if math.isfinite(value) else "d"
+    text = _encode_number(value, repr(float(value)))
+    # NaN and infinity are written as strings, so they need a shape to be read back as numbers.
+    shape = "" if math.isfinite(value) else "d"
+    return text, "d", shape
 
 
 def _encode_float(value: Float) -> bytes:
@@ -194,22 +216,24 @@ def _encode_float(value: Float) -> bytes:
 
 
 def _encode_number(value: float, text: str) -> bytes:
-    """Return a number as JSON. NaN and infinity become the strings that OrientDB reads in a field with a type."""
+    """Return a number as JSON. NaN and infinity become strings, which OrientDB accepts in a typed field."""
     if math.isfinite(value):
         return text.encode()
-    return b'"NaN"' if math.isnan(value) else b'"Infinity"' if value > 0 else b'"-Infinity"'
+    if math.isnan(value):
+        return b'"NaN"'
+    return b'"Infinity"' if value > 0 else b'"-Infinity"'
 
 
 def _encode_decimal(value: Decimal) -> bytes:
     if not value.is_finite():
-        raise _UnencodableValue(f"a DECIMAL is never {value}")
-    # The same digits as Java's BigDecimal.toString: `1E+30` keeps its scale.
+        raise _UnencodableValue(f"a DECIMAL must be finite, not {value}")
+    # This matches Java's BigDecimal.toString, so `1E+30` keeps its scale.
     return str(value).encode()
 
 
 def _encode_datetime(value: datetime) -> bytes:
     if value.tzinfo is None:
-        raise _UnencodableValue(f"the datetime names no time zone; {NAIVE_TIME_REMEDY}")
+        raise _UnencodableValue(f"the datetime has no time zone; {NAIVE_TIME_REMEDY}")
     return b"%d" % ((value - EPOCH) // MILLISECOND)
 
 
@@ -254,16 +278,15 @@ def _encode_set(value: Iterable[Any]) -> _EncodedValue:
     items = _normalize_items(value)
     if items and all(type(item) is RID for item in items):
         return _encode_link_set(items), "n", "n"
-    # Sorted, so that equal sets have equal bytes.
-    return _join_set_items(
-        sorted(
-            zip(*_encode_items(items), strict=True), key=lambda encoded_item: (encoded_item[0], encoded_item[1] or "")
-        )
-    )
+    texts, shapes = _encode_items(items)
+    # Sort the items, so that equal sets are encoded identically.
+    encoded_items = sorted(zip(texts, shapes, strict=True), key=lambda item: (item[0], item[1] or ""))
+    return _join_set_items(encoded_items)
 
 
 def _encode_set_in_order(value: Sequence[Any]) -> _EncodedValue:
-    return _join_set_items(list(zip(*_encode_items(value), strict=True)))
+    texts, shapes = _encode_items(value)
+    return _join_set_items(list(zip(texts, shapes, strict=True)))
 
 
 def _join_set_items(encoded_items: list[tuple[bytes, str | None]]) -> _EncodedValue:
@@ -279,7 +302,9 @@ def _encode_map(value: Mapping[str, Any]) -> _EncodedValue:
     for key, item in value.items():
         try:
             name = _encode_map_key(key)
-            text, shapes[key if type(key) is str else normalize_value(key)] = _encode_collection_item(item)
+            text, shape = _encode_collection_item(item)
+            plain_key = key if type(key) is str else normalize_value(key)
+            shapes[plain_key] = shape
         except _UnencodableValue as error:
             error.path.append(f"[{key!r}]")
             raise
@@ -302,7 +327,7 @@ def _encode_items(value: Iterable[Any]) -> tuple[list[bytes], list[str | None]]:
 
 
 def _encode_collection_item(value: Any) -> tuple[bytes, str | None]:
-    """Return the text and the shape of a value in a collection. The shape of null is None: null fits every shape."""
+    """Return the JSON and the shape of a collection item. The shape of null is None, because null fits any shape."""
     text, _, shape = _encode_value(value)
     return text, None if value is None else shape
 
@@ -310,7 +335,7 @@ def _encode_collection_item(value: Any) -> tuple[bytes, str | None]:
 def _encode_map_key(key: object) -> bytes:
     key = key if type(key) is str else normalize_value(key)
     if not isinstance(key, str):
-        raise _UnencodableValue("the keys of a map must be text")
+        raise _UnencodableValue("map keys must be strings")
     if key == "@type":
         raise _UnencodableValue("a map with the key @type would be read as a document; use records.Document")
     return _encode_string(key)

@@ -1,4 +1,4 @@
-"""The base class of identifiers that are strings with parts, such as the record id `#6:0`."""
+"""The base class for string identifiers that consist of several parts, such as the record id `#6:0`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Parts = TypeVar("Parts", bound=tuple[Any, ...])
 class StructuredId(str, Generic[Parts]):
     """A string that is ordered by its parts, so that `#6:9` comes before `#6:10`. Subclasses parse it in `__new__`.
 
-    It is a `str` because that is the only kind of object that `json`, FastAPI, pandas and Polars all show as its text.
+    It subclasses `str` because that is the only type that `json`, FastAPI, pandas and Polars all render as text.
     """
 
     __slots__ = ("parts",)

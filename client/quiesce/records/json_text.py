@@ -1,4 +1,4 @@
-"""The JSON form of rows, records and results for applications. Unlike the body of a record, it does not keep types."""
+"""Converts rows, records and results to plain JSON for applications. Unlike a record body, this JSON loses types."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ def to_json(value: object) -> str:
     """Return a row, a record, a result, or any collection of them as JSON text.
 
     Record ids become strings such as `#6:0`. Times and dates are in ISO 8601, durations in seconds, and bytes in
-    base64. Decimals, NaN and infinity become strings, because JSON's numbers cannot hold them. Sets become arrays.
+    base64. Decimals, NaN and infinity become strings, because JSON numbers cannot represent them. Sets become arrays.
 
     Args:
-        value: what to convert. An iterator, such as the result of `query` or `scan`, is read to its end.
+        value: the value to convert. An iterator, such as the result of `query` or `scan`, is consumed completely.
 
     Returns:
-        The JSON text, in one line.
+        The JSON text, on a single line.
 
     Raises:
-        InvalidRequest: a value has no JSON form.
+        InvalidRequest: a value cannot be represented in JSON.
 
     Example:
         >>> print(to_json(shop.query("SELECT name, born FROM Person ORDER BY born")))
@@ -39,13 +39,18 @@ def to_json(value: object) -> str:
 
 
 def to_json_compatible(value: Any) -> Any:
-    """Return the dicts, lists, strings and numbers that `to_json` writes for a value."""
+    """Recursively convert a value to the dicts, lists, strings and numbers that `json.dumps` accepts.
+
+    A dataclass becomes a dict of its public fields. See `to_json` for the other conversions.
+    """
     if isinstance(value, Mapping):
         return {to_json_compatible(key): to_json_compatible(item) for key, item in value.items()}
     if dataclasses.is_dataclass(value):
         names = (field.name for field in dataclasses.fields(value) if not field.name.startswith("_"))
         return {name: to_json_compatible(getattr(value, name)) for name in names}
-    match value := convert_foreign_value(value):
+
+    value = convert_foreign_value(value)
+    match value:
         case None | bool():
             return value
         case str() | Decimal():
@@ -64,7 +69,7 @@ def to_json_compatible(value: Any) -> Any:
             return [to_json_compatible(item) for item in sorted(value, key=_make_sort_key)]
         case Sequence() | Iterator() | ValuesView() | KeysView():
             return [to_json_compatible(item) for item in value]
-    raise build_argument_error("value", "a row, a result, a value of a field, or a list or dict of them", value)
+    raise build_argument_error("value", "a row, a result, a field value, or a list or dict of these", value)
 
 
 def _convert_float(number: float) -> float | str:
@@ -75,7 +80,7 @@ def _convert_float(number: float) -> float | str:
 
 
 def _make_sort_key(item: Any) -> tuple[str, Any]:
-    """Order the items of a set by their kind and value, so that equal sets have the same text."""
+    """Order set items by type and then by value, so that equal sets produce the same JSON."""
     item = convert_foreign_value(item)
     is_nan = isinstance(item, float) and math.isnan(item)
     is_number = isinstance(item, int | float | Decimal) and not is_nan

@@ -1,6 +1,6 @@
-"""Converts the values of applications to the types that records hold, for documents, SQL parameters and index keys.
+"""Converts application values in documents, SQL parameters and index keys to the types that a record can store.
 
-NumPy and pandas are recognized by the modules of their classes, so that neither has to be installed or imported.
+NumPy and pandas values are recognized by the module name of their class, so neither library has to be imported.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from uuid import UUID
 
 from quiesce.records.types import RID
 
-# The types of NumPy that stand for a day or a longer period. They become a `date`.
+# NumPy's datetime types with a resolution of one day or coarser. They are converted to `date`.
 _NUMPY_DATE_TYPES = frozenset(f"datetime64[{unit}]" for unit in "YMWD")
 NAIVE_TIME_REMEDY = 'add one with `replace(tzinfo=UTC)`, or in pandas with `tz_localize("UTC")`'
 
@@ -20,8 +20,8 @@ NAIVE_TIME_REMEDY = 'add one with `replace(tzinfo=UTC)`, or in pandas with `tz_l
 def normalize_value(value: Any) -> Any:
     """Return the value that is stored for `value`. A record becomes a link to it.
 
-    The items of a collection are not converted. A value without a conversion is returned as it is, so that the caller
-    can name it in an error.
+    The items of a collection are not converted. An unsupported value is returned unchanged, so that the caller can
+    report it in an error.
     """
     value = convert_foreign_value(value)
     rid = getattr(value, "rid", None)
@@ -29,7 +29,7 @@ def normalize_value(value: Any) -> Any:
 
 
 def convert_foreign_value(value: Any) -> Any:
-    """Return an Enum, a UUID, or a value of NumPy or pandas as a built-in value. Return other values as they are."""
+    """Convert an Enum, UUID, NumPy or pandas value to a built-in type. Return any other value unchanged."""
     if isinstance(value, Enum):
         return convert_foreign_value(value.value)
     if isinstance(value, str):

@@ -1,4 +1,4 @@
-"""The operations of a write, one for each record."""
+"""Builders for the operations that applications pass to `write`. Each operation changes or checks one record."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _END_HINT = 'a record id, a record, or a key such as `Key("Person.name", "Ada")`
 
 
 class _HasId(Protocol):
-    """A record, a row, or an item of the result of a write."""
+    """Anything with a record id: a record, a row, or an item of a write result."""
 
     @property
     def rid(self) -> RID | None: ...
@@ -29,7 +29,7 @@ class _HasId(Protocol):
 
 @dataclass(frozen=True, slots=True, init=False)
 class Key:
-    """Identifies a vertex by its key in a unique index, as an end of `create_edge`.
+    """Identifies a vertex by its key in a unique index. Use it as the source or target of `create_edge`.
 
     Args:
         index_name: the name of a unique index.
@@ -62,23 +62,23 @@ def create(
     A document of an edge class needs the links `out` and `in`, and is added to both vertices: see `create_edge`.
 
     Args:
-        document: its fields, or its encoded body. An encoded body contains `@class` if the document has a class.
-            The keys `@rid` and `@version` are ignored, so a record that was read can be copied.
+        document: the fields, or an encoded body. An encoded body must contain `@class` if the document has a class.
+            The keys `@rid` and `@version` are ignored, so you can pass an existing record to copy it.
             A datetime is truncated to milliseconds.
-        class_name: its class. Without `cluster`, the record is stored in the default record cluster of the class.
+        class_name: the document's class. Unless you pass `cluster`, the class's default record cluster is used.
         cluster: the id of the record cluster to store it in.
-        position: the position that the record must get, so that the batch can link to it. If the position is not free,
-            the batch is refused with PositionTaken.
-        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. The documents of the batch use it to link
-            to the record, and the cluster replaces it by the record's id.
-        unsafe: store a vertex or an edge exactly as given, and change no other record. This can break the graph.
+        position: the position to assign to the record, so that the batch can link to it. If the position is not free,
+            the batch fails with PositionTaken.
+        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. Documents in the same batch can use it to
+            link to the new record, and the cluster replaces it with the final id.
+        unsafe: store a vertex or an edge exactly as given, without updating other records. This can break the graph.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.
 
     Raises:
-        InvalidDocument: a field's name or value cannot be written.
-        InvalidRequest: neither class nor record cluster is given, or the class differs from the document's own.
+        InvalidDocument: a field name or value cannot be encoded.
+        InvalidRequest: neither a class nor a record cluster is specified, or `class_name` conflicts with `@class`.
 
     Example:
         >>> [alan] = shop.write([create({"name": "Alan", "born": 1912}, class_name="Person")])
@@ -94,6 +94,7 @@ def create(
         _check_same_class(document, class_name)
         class_name = class_name or document.get("@class")
         body = encode_document(remove_assigned_keys(document) | {"@class": class_name})
+
     if cluster is None and class_name is None:
         raise InvalidRequest(detail="a new record needs a class or a record cluster: pass `class_name`")
     destination: dict[str, Any] = {"class_name": class_name} if cluster is None else {"cluster": cluster}
@@ -116,14 +117,14 @@ def create_edge(
 ) -> Operation:
     """Return an operation that creates an edge, and adds it to both of its vertices.
 
-    The cluster changes the vertices itself, so you need not read them, and concurrent edges do not conflict. If an end
-    is not an existing vertex, the write is refused with UnknownRecord, UnknownVertexKey or InvalidEdge. Only the id of
-    a record is sent, so the record must come from the database that you write to.
+    The cluster updates the vertices itself, so you do not have to read them, and concurrent edges do not conflict. If
+    either end is not an existing vertex, the write fails with UnknownRecord, UnknownVertexKey or InvalidEdge. When you
+    pass a record, only its id is sent, so the record must come from the database that you are writing to.
 
     Args:
         source: the vertex where the edge starts: its id, the record, or a `Key`. The vertex may be created earlier in
             the same write.
-        target: the vertex where the edge ends, in one of the same forms.
+        target: the vertex where the edge ends, specified like `source`.
         fields: the fields of the edge, without `out` and `in`.
         class_name: the class of the edge, which is "E" or one of its subclasses.
 
@@ -131,8 +132,8 @@ def create_edge(
         The operation. It has no effect until it is passed to `write`.
 
     Raises:
-        InvalidDocument: a field's name or value cannot be written.
-        InvalidRequest: an end has none of these forms, or `fields` contains `out` or `in`.
+        InvalidDocument: a field name or value cannot be encoded.
+        InvalidRequest: `source` or `target` is not an id, a record or a `Key`, or `fields` contains `out` or `in`.
 
     Example:
         >>> shop.create_class("Admires", extends="E")
@@ -144,6 +145,8 @@ def create_edge(
     arguments.check_text("class_name", class_name, "the name of an edge class")
     operation = Operation.FromString(_encode_empty_edge(class_name))
     edge = operation.create
+
+    # A key is sent beside the body for the cluster to resolve. A record id goes into the body as a link.
     document: dict[str, Any] = {}
     if isinstance(source, Key):
         _set_vertex_key(edge.out_key, source)
@@ -153,6 +156,7 @@ def create_edge(
         _set_vertex_key(edge.in_key, target)
     else:
         document["in"] = _get_vertex_id("target", target)
+
     if fields is not None:
         if not isinstance(fields, Mapping) or "out" in fields or "in" in fields:
             raise arguments.build_argument_error("fields", "a dict without the keys `out` and `in`", fields)
@@ -164,7 +168,7 @@ def create_edge(
     return operation
 
 
-# A bulk load repeats a few classes, and decoding a message is much faster than building it.
+# Cached because a bulk load uses the same few classes, and decoding a message is much faster than building it.
 @lru_cache(maxsize=64)
 def _encode_empty_edge(class_name: str) -> bytes:
     body = encode_document({"@class": class_name})
@@ -223,21 +227,21 @@ def update(
     """Return an operation that replaces a record's whole content.
 
     A vertex keeps its edges. You can omit its edge fields, such as `out_Knows`; if they differ from the stored ones,
-    the write is refused with EdgeFieldChanged. An edge keeps `out` and `in` if you omit them, and moves to another
-    vertex if you change them.
+    the write fails with EdgeFieldChanged. An edge keeps `out` and `in` if you omit them, and moves to another vertex
+    if you change them.
 
     Args:
         rid: the id of the record.
-        document: all its fields, with `@class` if it has a class. Bytes are a blob's content, or a document's encoded
-            body. The keys `@rid` and `@version` are ignored. A datetime is truncated to milliseconds.
-        expected_version: refuse with StaleVersion unless the record has this version.
+        document: all fields of the record, including `@class` if it has a class. Pass bytes for a blob's content or
+            an encoded body. The keys `@rid` and `@version` are ignored. A datetime is truncated to milliseconds.
+        expected_version: fail with StaleVersion unless the record is at this version.
         unsafe: treat a vertex or an edge like any other record. This can leave an edge with one end.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.
 
     Raises:
-        InvalidDocument: a field's name or value cannot be written.
+        InvalidDocument: a field name or value cannot be encoded.
         InvalidRequest: the document consists of MongoDB's update operators, such as `$set`.
 
     Example:
@@ -247,9 +251,11 @@ def update(
     """
     rid = arguments.check_record_id("rid", rid)
     document = arguments.check_record_content("document", document)
-    if not isinstance(document, bytes):
+    if isinstance(document, bytes):
+        body = document
+    else:
         arguments.refuse_update_operators(document)
-    body = document if isinstance(document, bytes) else encode_document(remove_assigned_keys(document), where=rid)
+        body = encode_document(remove_assigned_keys(document), where=rid)
     return arguments.build_operation(
         "update",
         cluster=rid.cluster,
@@ -263,12 +269,12 @@ def update(
 def delete(rid: RID | str, *, expected_version: int | None = None, unsafe: bool = False) -> Operation:
     """Return an operation that deletes a record.
 
-    An edge is also removed from both of its vertices. If a vertex still has edges, the write is refused with
-    VertexHasEdges: use the statement `DELETE VERTEX`, which deletes them too.
+    An edge is also removed from both of its vertices. Deleting a vertex that still has edges fails with
+    VertexHasEdges; use the `DELETE VERTEX` statement to delete a vertex together with its edges.
 
     Args:
         rid: the id of the record.
-        expected_version: refuse with StaleVersion unless the record has this version.
+        expected_version: fail with StaleVersion unless the record is at this version.
         unsafe: treat a vertex or an edge like any other record. This can leave an edge with one end.
 
     Returns:
@@ -289,14 +295,14 @@ def delete(rid: RID | str, *, expected_version: int | None = None, unsafe: bool 
 
 
 def expect(rid: RID | str, *, version: int | None = None) -> Operation:
-    """Return an operation that checks that a record exists, and has `version` if given. It changes nothing.
+    """Return a precondition: an operation that checks that a record exists, optionally at a given version.
 
-    The check sees the records as they were before the batch. If it fails, the batch is refused with UnknownRecord or
-    StaleVersion. With it, a batch can depend on records that it only reads.
+    Use it to make a batch depend on records that you read but do not modify. The check sees the records as they were
+    before the batch. If it fails, the batch is rejected with UnknownRecord or StaleVersion.
 
     Args:
         rid: the id of the record.
-        version: the version that it must have.
+        version: the required version. By default, any version is accepted.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.
@@ -315,12 +321,12 @@ def expect(rid: RID | str, *, version: int | None = None) -> Operation:
 
 
 def expect_free_key(index_name: str, key: Sequence[Any]) -> Operation:
-    """Return an operation that checks that no record has this key in a unique index. It changes nothing.
+    """Return a precondition: an operation that checks that a key is not in use in a unique index.
 
-    The check sees the index as it was before the batch. If it fails, the batch is refused with DuplicateKey.
+    The check sees the index as it was before the batch. If it fails, the batch is rejected with DuplicateKey.
 
     Args:
-        index_name: the index.
+        index_name: the name of a unique index.
         key: one value for each field of the index.
 
     Returns:

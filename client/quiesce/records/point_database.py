@@ -1,7 +1,7 @@
-"""One database at a recovery point, as queries, comparisons and recoveries read it.
+"""The interface through which queries, comparisons and recoveries read a database at a recovery point.
 
-It is in the client library, because the client has one of its two implementations: a coordinator serves the records.
-The other implementation reads a repository.
+One implementation reads a repository directly, and the other fetches the records from a coordinator. The interface
+lives in the client library because the second implementation does.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from quiesce.v1.records_pb2 import Record
 
 
 class PageSummary(NamedTuple):
-    """A page with records: those at the positions from `page * PAGE_POSITIONS` on, in one record cluster.
+    """Describes a non-empty page: a range of positions in one record cluster, starting at `page * PAGE_POSITIONS`.
 
-    Two pages at the same place have the same `digest` if their records are equal, including the versions.
+    Two pages that cover the same range have the same `digest` if their records and record versions are equal.
     """
 
     cluster: int
@@ -26,27 +26,27 @@ class PageSummary(NamedTuple):
 
 
 class PointDatabase(Protocol):
-    """One database at a recovery point. Several threads may use it at the same time.
+    """One database at a recovery point. Implementations are thread-safe.
 
-    The methods that read raise DamagedObject, or RepositoryUnusable if the storage fails.
+    Reads raise DamagedObject if the data is damaged, and RepositoryUnusable if the storage fails.
     """
 
     @property
     def definition(self) -> Database:
-        """The schema, with the id, the record counts, the next positions and the id allocation. Do not change it."""
+        """The schema, plus the database id, record counts, next positions and id allocation. Do not modify it."""
 
     def list_pages(self) -> Sequence[PageSummary]:
-        """Return the pages that have records, in the order of their record ids."""
+        """Return the non-empty pages in record id order."""
 
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
-        """Yield the records of pages from `list_pages`, in the given order. It reads ahead, in bounded memory.
+        """Yield the records of pages from `list_pages`, in the given order. Reads ahead using bounded memory.
 
-        A page can have gigabytes, so one page may come in several lists, each of about 4 MiB or one record.
-        No list is empty, and no list has records of two pages.
+        A page can be gigabytes in size, so it may be split into several lists, each of about 4 MiB or one record.
+        A list is never empty and never spans two pages.
         """
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
-        """Return the records with these record clusters and positions, in the given order. Missing ones are left out.
+        """Return the records with the given (record cluster, position) ids in order, skipping missing records.
 
-        It reads only their pages, in parallel, and keeps the latest pages in a bounded cache.
+        Only the necessary pages are read, in parallel. The most recent pages are kept in a bounded cache.
         """

@@ -1,4 +1,4 @@
-"""Rows, records and results of statements as applications get them, and the undecoded form of a record."""
+"""The rows, records and statement results that applications receive, and `RawRecord`, the undecoded form."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ class RecordKind(IntEnum):
 class RawRecord(Mapping[str, Any]):
     """A record as it is stored. Its body is decoded only when a field is read.
 
-    The servers and the SQL engine use it in their loops. Applications get a `Record`.
+    The servers and the SQL engine use this form to process many records. Applications receive a `Record`.
     """
 
     rid: RID
     version: int
     kind: RecordKind
     body: bytes
-    # The decoded fields, after the first use of one.
+    # The decoded fields, cached on first access.
     _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
@@ -59,14 +59,14 @@ class RawRecord(Mapping[str, Any]):
         """Return a copy of the fields.
 
         Raises:
-            InvalidRequest: the record is a blob; its bytes are `body`.
+            InvalidRequest: the record is a blob; use `body` instead.
             InvalidDocument: the body is damaged.
         """
         _check_has_fields(self)
         return decode_document(self.body, where=str(self.rid))
 
     def decode(self) -> Record:
-        """Return the form for applications. Raises InvalidDocument."""
+        """Decode the body into the `Record` that applications use. Raises InvalidDocument."""
         return Record.from_body(self.rid, self.version, self.kind, self.body)
 
     def __getitem__(self, name: str) -> Any:
@@ -79,7 +79,7 @@ class RawRecord(Mapping[str, Any]):
         return len(self._get_cached_fields())
 
     def __bool__(self) -> bool:
-        # Otherwise a record without fields would count as "no record" in conditions.
+        # Otherwise a record without fields would be falsy, and `if record:` would treat it as missing.
         return True
 
     def _get_cached_fields(self) -> Document:
@@ -89,7 +89,7 @@ class RawRecord(Mapping[str, Any]):
 
 
 class Row(dict[str, Any]):
-    """A row of a query: a `dict` of its columns. A row that is a whole record is a `Record`.
+    """A row of a query result, as a `dict` of its columns. A row that contains a whole record is a `Record`.
 
     Example:
         >>> [row] = shop.query("SELECT name, born FROM Person WHERE born < 1900")
@@ -119,8 +119,8 @@ class Row(dict[str, Any]):
 class Record(Row):
     """A record: a `dict` with the keys `@rid`, `@version` and `@class`, followed by its fields.
 
-    Changing the dict does not change the database; pass it to `update` for that. As the value of a field or of an SQL
-    parameter, a record stands for a link to it. A blob has `"@type": "b"`, and its bytes under the key `value`.
+    Modifying the dict does not change the database until you pass it to `update`. When used as a field value or an
+    SQL parameter, a record becomes a link. A blob contains `"@type": "b"`, and its bytes under the key `value`.
 
     Example:
         >>> ada["name"], ada.class_name, ada.version
@@ -130,7 +130,7 @@ class Record(Row):
         True
     """
 
-    # The body that a node has sent. SQL does not keep it.
+    # The body as received from the node. None for a record that was read with SQL.
     _body: bytes | None = None
 
     @classmethod
@@ -172,7 +172,7 @@ class Record(Row):
 
     @property
     def body(self) -> bytes:
-        """The content of a blob, or a document in OrientDB's typed JSON: as stored, unless it was read with SQL."""
+        """The content of a blob, or a document's typed JSON as stored. A record read with SQL is re-encoded."""
         if self.kind is RecordKind.BLOB:
             return cast("bytes", self["value"])
         return self._body or encode_document(remove_assigned_keys(self), where=self.rid)
@@ -184,7 +184,7 @@ class Record(Row):
             A deep copy of the fields and `@class`, without `@rid` and `@version`.
 
         Raises:
-            InvalidRequest: the record is a blob; its bytes are `body`.
+            InvalidRequest: the record is a blob; use `body` instead.
 
         Example:
             >>> ada.document()
@@ -196,15 +196,16 @@ class Record(Row):
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """The result of a statement that changes something, or of a script.
+    """The result of a script, or of a statement that modifies data or the schema.
 
     Attributes:
         count: the number of records that were created, changed or deleted.
         records: the new records.
-        rows: the rows of RETURN. For a script, the rows of its last statement.
+        rows: the rows produced by RETURN. For a script, the rows of its last statement.
         schema_changed: whether the schema was changed.
-        batches: the number of writes. If it is above 1, other clients and snapshots may have seen a part of them.
-        statement_ids: the ids with which the changes can be undone. A script has one for each statement or transaction.
+        batches: the number of atomic writes. If it is above 1, other clients and snapshots may have seen a partial
+            result.
+        statement_ids: the ids to use for undoing the changes. A script has one for each statement or transaction.
 
     Example:
         >>> result = shop.command("INSERT INTO Person SET name = 'Alan'")
@@ -230,11 +231,11 @@ def remove_assigned_keys(document: Mapping[str, Any]) -> dict[str, Any]:
 
 def _check_has_fields(record: Record | RawRecord) -> None:
     if record.kind is RecordKind.BLOB:
-        raise InvalidRequest(detail=f"record {record.rid} is a blob and has no fields; its content is `record.body`")
+        raise InvalidRequest(detail=f"record {record.rid} is a blob and has no fields; read `record.body` instead")
 
 
 def _copy_value(value: Any) -> Any:
-    # `copy.deepcopy` is much slower, and needs more stack than deeply nested documents leave.
+    # `copy.deepcopy` is much slower, and would overflow the stack on deeply nested documents.
     if isinstance(value, dict):
         return type(value)(zip(value, map(_copy_value, value.values()), strict=True))
     return type(value)(map(_copy_value, value)) if isinstance(value, list | set) else value

@@ -1,4 +1,4 @@
-"""The text forms of a recovery target: the values of `--at` and `--before`. Every program uses these parsers."""
+"""Parses and formats recovery targets, such as the values of `--at` and `--before`. All programs share this code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 END = "end"
 _POSITION = re.compile(r"[0-9.]+")
 _TIME_OF_DAY = re.compile(r"[0-9]{1,2}:")
-# The first letter of each word is its unit in a duration.
+# Unit words. Each is abbreviated to its first letter for `parse_duration_ms`: "10 minutes" becomes "10 m".
 _UNIT_WORD = re.compile(r"(?:sec|second|minute|hour|day|week)s?\b")
 _UNIX_SECONDS = re.compile(r"@[0-9]{1,11}(?:\.[0-9]{1,9})?")
 _ZONE_NAME = re.compile(r" ([A-Za-z][\w/+-]{1,63})$")
@@ -25,10 +25,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def parse_target(text: str) -> RecoveryTarget:
-    """Return the target for a time as in `parse_time_ms`, a log position such as `1234.5`, or `end`.
+    """Parse a recovery target: a time (see `parse_time_ms`), a log position such as `1234.5`, or `end`.
 
     Raises:
-        InvalidRequest: the text is none of them.
+        InvalidRequest: the string matches none of these forms.
     """
     text = text.strip()
     if text == END:
@@ -38,38 +38,39 @@ def parse_target(text: str) -> RecoveryTarget:
     try:
         return RecoveryTarget(time_ms=parse_time_ms(text))
     except ValueError as error:
-        raise InvalidRequest(detail=f"{error}. A log position such as 1234.5 and `{END}` are also valid") from None
+        raise InvalidRequest(detail=f"{error}. You can also specify `{END}` or a log position such as 1234.5") from None
 
 
 def to_target(at: datetime | str | RecoveryTarget | None) -> RecoveryTarget | None:
-    """Return the target in an argument of the client library. Raises InvalidRequest."""
+    """Convert the `at` argument of a client method to a recovery target. Raises InvalidRequest."""
     if at is None or isinstance(at, RecoveryTarget):
         return at
     return parse_target(at) if isinstance(at, str) else RecoveryTarget(time_ms=to_time_ms("at", at))
 
 
 def to_time_ms(name: str, value: datetime | None) -> int:
-    """Check the time in an argument, and return its Unix milliseconds. None becomes 0, which means "not set"."""
+    """Validate a datetime argument and convert it to Unix milliseconds. None becomes 0, which means "not set"."""
     if value is None:
         return 0
-    # A wrong guess of the time zone would silently recover the data of another hour.
+    # Never guess the time zone, because a wrong guess would silently recover data from the wrong hour.
     if not isinstance(value, datetime) or value.tzinfo is None:
         raise build_argument_error(name, "a datetime with a time zone, such as `datetime.now(UTC)`", value)
     return max((value - _EPOCH) // timedelta(milliseconds=1), 1)
 
 
 def parse_statement_target(text: str) -> RecoveryTarget:
-    """Return the target before the statement with this id. Raises InvalidRequest."""
+    """Parse a statement id into a target for the state just before that statement. Raises InvalidRequest."""
     return RecoveryTarget(before_statement=parse_statement_id(text.strip()))
 
 
 def parse_time_ms(text: str) -> int:
-    """Return the Unix milliseconds of `2026-12-18 10:15:30`, `10:15` today, `10 minutes ago`, `now` or `@SECONDS`.
+    """Parse a user-supplied time into Unix milliseconds.
 
+    The accepted forms are `2026-12-18 10:15:30`, `10:15` (today), `10 minutes ago`, `now` and `@UNIX_SECONDS`.
     A time is local unless it ends with an offset, or with a zone such as `UTC` or `Europe/Rome`.
 
     Raises:
-        ValueError: the text is no time, or the clocks were changed at this local time.
+        ValueError: the string is not a valid time, or a daylight saving change repeats or skips that local time.
     """
     text = text.strip()
     time_ms = -1
@@ -79,12 +80,17 @@ def parse_time_ms(text: str) -> int:
         time_ms = int(Decimal(text[1:]) * 1000)
     elif text.lower().endswith(" ago"):
         with contextlib.suppress(ValueError):
+            # Abbreviate each unit to its first letter, so that "minutes" becomes "m".
             duration = _UNIT_WORD.sub(lambda word: word[0][0], text.lower().removesuffix(" ago"))
             time_ms = clock_ms() - parse_duration_ms(duration)
     elif (timestamp := _parse_timestamp(text)) is not None:
+        # `fold` only makes a difference for a local time that a clock change repeats or skips.
         if timestamp.astimezone() != timestamp.replace(fold=1).astimezone():
-            raise ValueError(f"the clocks were changed at `{text}`. Add the offset from UTC, such as +01:00")
+            raise ValueError(
+                f"`{text}` is ambiguous because the clocks were changed at that time. Add a UTC offset, such as +01:00"
+            )
         time_ms = (timestamp.astimezone() - _EPOCH) // timedelta(milliseconds=1)
+
     if time_ms <= 0:
         examples = '"2026-12-18 10:15:30", 10:15, "10:15 Europe/Rome", "10 minutes ago", @1700000000'
         raise ValueError(f"`{text}` is not a time. Examples: {examples}")
@@ -92,35 +98,48 @@ def parse_time_ms(text: str) -> int:
 
 
 def is_relative_time(text: str) -> bool:
-    """Return whether `parse_time_ms` gives another result for this text each time."""
+    """Return whether the string is `now` or ends in `ago`, so that its meaning depends on when it is parsed."""
     words = text.lower().split()
     return words == ["now"] or words[-1:] == ["ago"]
 
 
 def _parse_timestamp(text: str) -> datetime | None:
+    """Parse an ISO 8601 timestamp or a time of day (meaning today), optionally followed by a time zone name.
+
+    Return None if the string is invalid, ambiguous or out of range. Without a zone or an offset, the result is naive.
+    """
     zone = None
+    zone_name = ""
     try:
-        if name := _ZONE_NAME.search(text):
-            text, zone = text[: name.start()].rstrip(), UTC if name[1].upper() == "UTC" else ZoneInfo(name[1])
+        if zone_match := _ZONE_NAME.search(text):
+            zone_name = zone_match[1]
+            zone = UTC if zone_name.upper() == "UTC" else ZoneInfo(zone_name)
+            text = text[: zone_match.start()].rstrip()
         if _TIME_OF_DAY.match(text):
+            # ISO 8601 requires a two-digit hour.
             time_of_day = time.fromisoformat(f"0{text}" if text[1] == ":" else text)
-            timestamp = datetime.combine(datetime.now(zone or time_of_day.tzinfo).date(), time_of_day)
+            today = datetime.now(zone or time_of_day.tzinfo).date()
+            timestamp = datetime.combine(today, time_of_day)
         else:
             timestamp = datetime.fromisoformat(text)
     except (ValueError, KeyError, OSError):
         return None
-    if name:
-        offset = timestamp.utcoffset()
+
+    if zone_name:
+        explicit_offset = timestamp.utcoffset()
         timestamp = timestamp.replace(tzinfo=zone)
-        # In summer, `CET` is +02:00 as a zone and +01:00 as an abbreviation.
-        if offset not in (None, timestamp.utcoffset()) or (name[1].isupper() and timestamp.dst()):
+        if explicit_offset not in (None, timestamp.utcoffset()):
             return None
-    # Near the limits of the calendar, a change of the zone overflows.
+        # In summer, `CET` is ambiguous: it means +02:00 as a zone name, but +01:00 as an abbreviation.
+        if zone_name.isupper() and timestamp.dst():
+            return None
+
+    # Time zone conversion would overflow near the limits of the calendar.
     return timestamp if 1970 <= timestamp.year < 9999 else None
 
 
 def format_target(target: RecoveryTarget) -> str:
-    """Return a target for a sentence, such as `log position 1234.5`."""
+    """Format a target for use in a sentence, such as `log position 1234.5`."""
     match target.WhichOneof("kind"):
         case "time_ms":
             return format_exact_time(target.time_ms)
@@ -132,5 +151,5 @@ def format_target(target: RecoveryTarget) -> str:
 
 
 def format_point(point: ResolvedTarget) -> str:
-    """Return what a target means, with the local time, such as `log position 1234.5 of 2026-12-18 10:15:30+01`."""
+    """Format a resolved target with its local time, such as `log position 1234.5 of 2026-12-18 10:15:30+01`."""
     return f"log position {ChangePosition.from_message(point.position)} of {format_time(point.time_ms)}"

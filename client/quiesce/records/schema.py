@@ -1,4 +1,4 @@
-"""The schema of a database: the one model that SQL, the nodes, recoveries, imports and exports look things up in."""
+"""Lookups in a database schema. SQL, the nodes, recoveries, imports and exports all share this model."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from quiesce.errors import InvalidRequest, UnfitValue, UnknownClass
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
-# The entry of Database.preserved with the name of the time zone, as a JSON string. Without it, the zone is UTC.
+# The key in Database.preserved that stores the time zone name as a JSON string. The default is UTC.
 TIME_ZONE_SECTION = "timeZone"
 
 
 class Schema:
-    """Classes, properties, record clusters and indexes of a database. `definition` must never be changed.
+    """The classes, properties, record clusters and indexes of a database.
 
-    Names of classes and record clusters ignore case. `has_index_entries` is False for a snapshot, which has only the
-    definitions of indexes.
+    Lookups are cached, so `definition` must never be modified. Class and record cluster names are case-insensitive.
+    `has_index_entries` is False for a snapshot, which stores only index definitions.
     """
 
     def __init__(self, definition: Database, *, has_index_entries: bool = True) -> None:
@@ -31,19 +31,19 @@ class Schema:
         self.id: int = definition.id
         self.name: str = definition.name
         self.has_index_entries = has_index_entries
-        # The records that an open transaction has created, less those that it has deleted, by record cluster.
+        # Records created minus records deleted by an open transaction, by record cluster id.
         self._count_changes: Counter[int] = Counter()
         self._subclass_cache: dict[str, frozenset[str]] = {}
         self._property_cache: dict[str, dict[str, PropertyDefinition]] = {}
 
     @property
     def time_zone_name(self) -> str:
-        """The name of the time zone in which SQL reads and shows times."""
+        """The name of the time zone in which SQL parses and displays times."""
         return str(json.loads(self.definition.preserved.get(TIME_ZONE_SECTION, b'"UTC"')))
 
     @cached_property
     def time_zone(self) -> tzinfo:
-        """The time zone in which SQL reads and shows times. Raises InvalidRequest if this machine does not know it."""
+        """The time zone in which SQL parses and displays times. Raises InvalidRequest if it is not installed."""
         return load_time_zone(self.time_zone_name)
 
     @cached_property
@@ -53,7 +53,7 @@ class Schema:
 
     @cached_property
     def subclasses(self) -> dict[str, list[str]]:
-        """The direct sub-classes by the name of the super-class, all in lower case."""
+        """The direct subclasses of each superclass. All names are in lower case."""
         subclasses: dict[str, list[str]] = {}
         for name, definition in self.classes.items():
             for parent in definition.super_classes:
@@ -72,23 +72,25 @@ class Schema:
 
     @cached_property
     def _clusters_by_name(self) -> dict[str, RecordCluster]:
-        named = {to_lower_case(cluster.name): cluster for cluster in self.definition.clusters}
-        return {**{str(cluster.id): cluster for cluster in self.definition.clusters}, **named}
+        by_name = {to_lower_case(cluster.name): cluster for cluster in self.definition.clusters}
+        by_id_string = {str(cluster.id): cluster for cluster in self.definition.clusters}
+        # A name takes precedence over an id with the same digits.
+        return by_id_string | by_name
 
     @cached_property
     def owners(self) -> dict[int, ClassDefinition]:
-        """The class that owns each record cluster, by the id of the record cluster."""
+        """The class that owns each record cluster, by record cluster id."""
         return {cluster_id: owner for owner in self.definition.classes for cluster_id in owner.cluster_ids}
 
     def find_class(self, name: str) -> ClassDefinition | None:
-        """Return a class, or None."""
+        """Look up a class by name. Return None if it does not exist."""
         return self.classes.get(to_lower_case(name))
 
     def get_class(self, name: str) -> ClassDefinition:
-        """Return a class.
+        """Look up a class by name.
 
         Raises:
-            UnknownClass: the database has no class of this name.
+            UnknownClass: the class does not exist.
         """
         definition = self.find_class(name)
         if definition is None:
@@ -96,7 +98,7 @@ class Schema:
         return definition
 
     def list_class_and_superclasses(self, name: str) -> list[ClassDefinition]:
-        """Return a class and its super-classes, nearest first. The list is empty if the class does not exist."""
+        """Return a class and its superclasses, nearest first. The list is empty if the class does not exist."""
         definitions: dict[str, ClassDefinition] = {}
         queue = [name]
         for class_name in queue:
@@ -107,29 +109,31 @@ class Schema:
         return list(definitions.values())
 
     def collect_descendants(self, class_names: Iterable[str]) -> set[str]:
-        """Return the direct and indirect sub-classes of some classes. All names are in lower case."""
+        """Return the direct and indirect subclasses of the given classes. All names are in lower case."""
         descendants: set[str] = set()
-        # A set, because with multiple inheritance the number of paths to a class can double at each level.
+        # Visit each class only once, because with multiple inheritance the paths to a class can double at each level.
         frontier = set(class_names)
-        while frontier := {child for name in frontier for child in self.subclasses.get(name, ())} - descendants:
+        while frontier:
+            children = {child for name in frontier for child in self.subclasses.get(name, ())}
+            frontier = children - descendants
             descendants |= frontier
         return descendants
 
     def get_subclass_names(self, class_name: str) -> frozenset[str]:
-        """Return the names of a class and its sub-classes in lower case.
+        """Return the lower-case names of a class and its subclasses.
 
         The set is empty if the class does not exist.
         """
-        cached = self._subclass_cache.get(to_lower_case(class_name))
+        lower_name = to_lower_case(class_name)
+        cached = self._subclass_cache.get(lower_name)
         if cached is None:
-            names = {to_lower_case(class_name)} & self.classes.keys()
-            cached = self._subclass_cache[to_lower_case(class_name)] = frozenset(
-                names | self.collect_descendants(names)
-            )
+            names = {lower_name} & self.classes.keys()
+            cached = frozenset(names | self.collect_descendants(names))
+            self._subclass_cache[lower_name] = cached
         return cached
 
     def is_subclass(self, class_name: str, parent: str) -> bool:
-        """Return whether a class is `parent` or one of its sub-classes."""
+        """Return whether a class is `parent` or one of its subclasses."""
         return to_lower_case(class_name) in self.get_subclass_names(parent)
 
     def names_edge_class(self, field_name: str) -> bool:
@@ -137,14 +141,14 @@ class Schema:
         return self.is_subclass(field_name.partition("_")[2] or "E", "E")
 
     def list_cluster_ids(self, class_name: str) -> list[int]:
-        """Return the ids of the record clusters of a class and its sub-classes, in order."""
-        # Without the cache, because a node keeps its schemas, and requests could fill the cache.
+        """Return the sorted record cluster ids of a class and its subclasses."""
+        # Bypass the subclass cache, because a node's schemas are long-lived and requests could fill the cache.
         names = {to_lower_case(class_name)} & self.classes.keys()
         names |= self.collect_descendants(names)
         return sorted({cluster_id for name in names for cluster_id in self.classes[name].cluster_ids})
 
     def get_properties(self, class_name: str) -> Mapping[str, PropertyDefinition]:
-        """Return the own and inherited properties of a class by name. The nearest class that declares a name counts."""
+        """Return a class's own and inherited properties by name. The nearest declaration takes precedence."""
         properties = self._property_cache.get(class_name)
         if properties is None:
             properties = self._property_cache[class_name] = {
@@ -155,7 +159,7 @@ class Schema:
         return properties
 
     def find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
-        """Return a property of a class or of the nearest super-class that declares it."""
+        """Return a class's own or inherited property, or None if it is not declared."""
         return self.get_properties(class_name).get(name)
 
     def ignores_case(self, class_name: str | None, field: str) -> bool:
@@ -179,10 +183,10 @@ class Schema:
         return cluster
 
     def get_index(self, name: str) -> IndexDefinition:
-        """Return an index.
+        """Look up an index by name.
 
         Raises:
-            UnknownIndex: the database has no index of this name.
+            UnknownIndex: the index does not exist.
         """
         index = self.indexes.get(name)
         if index is None:
@@ -190,7 +194,7 @@ class Schema:
         return index
 
     def count_records(self, cluster_ids: Iterable[int]) -> int:
-        """Return the total number of records in some record clusters."""
+        """Return the total number of records in the given record clusters. Unknown ids are ignored."""
         existing_ids = self.clusters.keys() & cluster_ids
         return sum(self.clusters[cluster_id].records + self._count_changes[cluster_id] for cluster_id in existing_ids)
 
@@ -198,17 +202,18 @@ class Schema:
         """Check that a class can be dropped without breaking the graph.
 
         Raises:
-            UnfitValue: it contains vertices or edges.
+            UnfitValue: the class contains vertices or edges. The message ends with `remedy`.
         """
         definition = self.get_class(class_name)
         for parent, elements in (("V", "vertices"), ("E", "edges")):
             if self.is_subclass(class_name, parent) and self.count_records(definition.cluster_ids):
                 raise UnfitValue(
-                    detail=f"class `{definition.name}` holds {elements}, to which links would be left: {remedy}"
+                    detail=f"class `{definition.name}` contains {elements}, so dropping it would leave dangling "
+                    f"links: {remedy}"
                 )
 
     def adjust_record_counts(self, count_changes: Mapping[int, int]) -> Schema:
-        """Return a schema in which `count_records` adds these numbers, which are given by record cluster."""
+        """Return a copy of the schema whose `count_records` includes `count_changes`, keyed by record cluster id."""
         adjusted = copy.copy(self)
         adjusted._count_changes = self._count_changes.copy()  # noqa: SLF001  the same class
         adjusted._count_changes.update(count_changes)  # noqa: SLF001
@@ -219,12 +224,12 @@ def load_time_zone(name: str) -> tzinfo:
     """Return a time zone by its name in the IANA database.
 
     Raises:
-        InvalidRequest: this machine does not know the time zone.
+        InvalidRequest: the time zone is not in this machine's time zone database.
     """
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise InvalidRequest(
-            detail=f"there is no time zone `{name[:100]}` in the IANA database; an example is Europe/Rome. If the "
-            "name is right, install the Python package tzdata"
+            detail=f"unknown time zone `{name[:100]}`. Use an IANA name such as Europe/Rome. If the name is "
+            "correct, install the Python package tzdata"
         ) from None

@@ -1,4 +1,4 @@
-"""Temporary ids: with them, the records of one write link to each other before the cluster has chosen their ids.
+"""Temporary ids let the new records of a write link to each other before the cluster assigns their final ids.
 
 A temporary id has a position below -1. See docs/decisions/0110-transactions.md.
 """
@@ -17,16 +17,17 @@ from quiesce.records.types import RID
 # OrientDB's link without a target.
 NO_TARGET = RID(-1, -1)
 _TEMPORARY_ID = r"#-?[0-9]{1,5}:-[0-9]{1,19}"
-# A whole JSON string. After a backslash, the first quote would be a part of a longer string.
+# Matches only a complete JSON string. An opening quote that follows a backslash is inside a longer string.
 _QUOTED_ID = re.compile(rb'"(?<!\\")(%b)"' % _TEMPORARY_ID.encode())
 _ALLOCATED_POSITIONS = range(-(10**13) + 1, -(10**12) + 1)
 
 
 @functools.cache
 def _get_position_counter(_pid: int) -> Iterator[int]:
-    """Return the counter of a process. A forked child gets its own.
+    """Return this process's counter. It is cached by process id, so that a forked child gets its own.
 
-    The start is random, so that an id equals no stored text, and no id that another process has shown to its user.
+    It starts at a random value, so that its ids do not collide with stored strings or with ids that another process
+    has shown to its user.
     """
     return itertools.count(_ALLOCATED_POSITIONS.start + secrets.randbelow(len(_ALLOCATED_POSITIONS) // 2))
 
@@ -42,7 +43,7 @@ def is_allocated_id(rid: RID) -> bool:
 
 
 def is_valid_temporary_id(text: str) -> bool:
-    """Return whether a text, such as `#12:-2`, can be the temporary id of a new record."""
+    """Return whether a string, such as `#12:-2`, is valid as the temporary id of a new record."""
     return re.fullmatch(_TEMPORARY_ID, text) is not None and RID(text).position < -1
 
 
@@ -52,9 +53,9 @@ def find_temporary_links(body: bytes) -> set[RID]:
 
 
 def replace_temporary_ids(body: bytes, final_ids: Mapping[str, RID]) -> bytes:
-    """Return a body in which each JSON string that is a key of `final_ids` is replaced. All other bytes stay.
+    """Replace each JSON string in `body` that is a key of `final_ids` with its final id, preserving all other bytes.
 
-    The nodes apply writes with this function, so its result must never change.
+    The nodes use this function to apply writes, so its result must never change between versions.
     """
 
     def replace_match(match: re.Match[bytes]) -> bytes:

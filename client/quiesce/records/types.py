@@ -1,7 +1,7 @@
-"""Record ids, and OrientDB's types that Python does not have.
+"""Record ids, and the OrientDB types that have no exact Python equivalent.
 
-Each type is a subclass of the matching Python type and compares equal to it. It only keeps the type of the value, so
-that a record that is read and written again has the same types.
+Each type subclasses the closest Python type and compares equal to it. The subclass only remembers the OrientDB type,
+so that a record keeps its types when it is read and written back.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from quiesce.errors import InvalidRequest
 from quiesce.records.identifiers import StructuredId
 from quiesce.v1 import records_pb2
 
-# Record clusters that OrientDB's engine fills by itself. Exports and imports skip their records.
+# The record clusters that OrientDB uses internally. Exports and imports skip their records.
 ENGINE_CLUSTERS = frozenset({"internal", "index", "manindex", "orids"})
 MAX_CLUSTER_ID = 32_767
 MAX_POSITION = (1 << 63) - 1
 # The greatest position that a request may choose for a record. The upper half of the positions is reserved for new
 # records, because a record cluster that has reached MAX_POSITION is full.
 MAX_CHOSEN_POSITION = (1 << 62) - 1
-# OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
+# OrientDB rejects these characters in field names, because they are separators in @fieldTypes and in queries.
 FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
 # A vertex lists its edges in fields whose names begin with these prefixes, such as `out_Knows`.
 EDGE_FIELD_PREFIXES = ("out_", "in_")
@@ -32,16 +32,16 @@ _RID_PATTERN = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")
 
 
 class RID(StructuredId[tuple[int, int]]):
-    """The id of a record, `#cluster:position`. Create it from its text, or from its two numbers.
+    """A record id, `#cluster:position`. Create it from a string or from its two numbers.
 
-    It is a `str` that equals its text, but ids are ordered by their numbers. In a field or an SQL parameter, a RID is
-    a link, whereas a plain string stays a string.
+    A RID is a `str` and equals its string form, but RIDs sort numerically. In a field or an SQL parameter, a RID is a
+    link, whereas a plain string stays a string.
 
     Attributes:
         parts: the tuple `(cluster, position)`.
 
     Raises:
-        InvalidRequest: the text is not a record id, or the numbers are not integers.
+        InvalidRequest: the string is not a record id, or the numbers are not integers.
 
     Example:
         >>> rid = RID("#6:10")
@@ -60,7 +60,7 @@ class RID(StructuredId[tuple[int, int]]):
     def __new__(cls, cluster: int, position: int) -> Self: ...
 
     def __new__(cls, cluster: Any, position: Any = None) -> Self:
-        """Parse a text, or join a record cluster and a position."""
+        """Parse a string, or build the id from a record cluster id and a position."""
         if position is None:
             match = _RID_PATTERN.match(cluster) if isinstance(cluster, str) else None
             if match is None:
@@ -97,12 +97,13 @@ class RID(StructuredId[tuple[int, int]]):
 
 def _build_rid_error(value: object) -> InvalidRequest:
     quoted = repr(value)
-    quoted = quoted if len(quoted) <= 60 else quoted[:60] + "…"
-    return InvalidRequest(detail=f"{quoted} is not a record id; an example is #12:3")
+    if len(quoted) > 60:
+        quoted = quoted[:60] + "…"
+    return InvalidRequest(detail=f"{quoted} is not a record id. Expected a value such as #12:3")
 
 
 def is_string(value: object) -> TypeGuard[str]:
-    """Return whether the value of a field is a STRING. `isinstance(value, str)` is also true for a LINK."""
+    """Return whether a field value is a STRING. Unlike `isinstance(value, str)`, this excludes a LINK."""
     return isinstance(value, str) and type(value) is not RID
 
 
@@ -148,13 +149,14 @@ class Float(float):
         return super().__new__(cls, _FLOAT.unpack(_FLOAT.pack(float(value)))[0])
 
     def format_shortest(self) -> str:
-        """Return the shortest text that reads as the same value in 32 bits."""
+        """Return the shortest string that parses back to the same 32-bit value."""
         for digits in range(6, 9):
             text = f"{float(self):.{digits}g}"
             if Float(text) == self:
                 break
         else:
             text = f"{float(self):.9g}"
+        # Append ".0" only to an integer. "e" marks an exponent, and "n" occurs in "inf" and "nan".
         return text if any(character in text for character in ".en") else text + ".0"
 
 
@@ -167,7 +169,7 @@ class Custom(bytes):
 class Document(dict[str, Any]):
     """A document: a whole record, or a document embedded in a record. A plain dict inside a record is a map.
 
-    The value of the key `@class` is the name of the class, if the document has one.
+    The key `@class` contains the class name, if the document has a class.
 
     Example:
         >>> home = Document(city="London")
@@ -185,13 +187,13 @@ class Document(dict[str, Any]):
 
 
 class LinkList(list[RID | None]):
-    """LINKLIST: links in order. A plain list that contains only links is also written as LINKLIST."""
+    """LINKLIST: an ordered list of links. A plain list that contains only links is also written as LINKLIST."""
 
     __slots__ = ()
 
 
 class LinkBag(list[RID | None]):
-    """LINKBAG: links in no particular order, with duplicates. The edges of a vertex are stored in LINKBAGs."""
+    """LINKBAG: unordered links, with duplicates allowed. The edges of a vertex are stored in LINKBAGs."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""The client's side of gRPC: channels, methods, credentials and typed errors.
+"""The client side of gRPC: channels, methods, credentials and typed errors.
 
 Start with `open_channel` in `channel.py`. No other package creates a channel. This package never creates a server.
 """

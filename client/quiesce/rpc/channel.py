@@ -1,4 +1,4 @@
-"""Creates all gRPC channels, with their limits and keep-alive."""
+"""Creates all gRPC channels, so that they share the same limits, keepalive settings and TLS checks."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ _defaults_lock = threading.Lock()
 
 @contextlib.contextmanager
 def _apply_grpc_defaults() -> Iterator[None]:
-    """Show gRPC our defaults while the first channel is created, unless the application has set its own values.
+    """Set our gRPC environment variables while the first channel is created, unless the application has set them.
 
-    They are in the C library's environment only for that moment. `os.environ` and later subprocesses never have them.
+    They are set only briefly, in the C library's environment, so `os.environ` and later subprocesses are unaffected.
     """
     with _defaults_lock:
         names = [name for name in _unapplied_defaults if name not in os.environ]
@@ -56,24 +56,29 @@ def open_channel(
 
     Args:
         address: `host:port`.
-        credentials: what the channel trusts (default: as for a client). Each call must present the token itself.
-        authorities: the file `ca` of the credentials, if the caller has read it already.
-        connect_timeout_ms: the time for one attempt to connect (default: a second).
+        credentials: determines the trusted CA (default: resolved as for a client). The channel does not send the
+            token, so each call must add it.
+        authorities: the loaded `ca` file of the credentials, if the caller has already read it.
+        connect_timeout_ms: the timeout for one connection attempt (default: one second).
 
     Raises:
-        FileUnusable: the certificate of the authority cannot be read.
+        FileUnusable: the CA certificate cannot be read.
         SecretWithoutTls, PlainTextRefused: the connection needs TLS.
     """
     credentials = credentials or resolve_credentials(address)
-    # A client also connects to the addresses that nodes report, so the check at its creation is not enough.
+    # A client also connects to addresses that nodes report, so checking only the configured addresses is not enough.
     check_connection_allowed(address, credentials)
+
     limits = dict(CHANNEL_OPTIONS)
     if connect_timeout_ms is not None:
+        # Despite its name, gRPC uses this option as the minimum timeout for a connection attempt.
         limits["grpc.min_reconnect_backoff_ms"] = connect_timeout_ms
-    # Use a separate subchannel pool, because clients of different clusters must not share back-off.
+    # Use a separate subchannel pool, because clients of different clusters must not share their reconnect backoff.
     options: list[tuple[str, int | str]] = [*limits.items(), ("grpc.use_local_subchannel_pool", 1)]
     # `https_proxy` is meant for buckets and webhooks. Only `grpc_proxy` applies to the cluster.
-    options.append(("grpc.enable_http_proxy", int(bool(os.environ.get("grpc_proxy")))))  # noqa: SIM112 - gRPC's name
+    uses_proxy = bool(os.environ.get("grpc_proxy"))  # noqa: SIM112 - gRPC's name
+    options.append(("grpc.enable_http_proxy", int(uses_proxy)))
+
     if not credentials["ca"]:
         with _apply_grpc_defaults():
             return grpc.aio.insecure_channel(address, options=options)
@@ -85,11 +90,11 @@ def open_channel(
 
 
 async def wait_for_pending_results() -> None:
-    """Wait until gRPC has delivered the results that are in its queue, such as those of calls that were just cancelled.
+    """Wait until gRPC has drained its completion queue, which may hold the results of calls that were just cancelled.
 
-    All event loops of a process share that queue. If a loop ends before its results are delivered, another loop finds
-    them, and logs "Event loop is closed". gRPC has no way to wait for a cancelled call. So this sends one more result
-    through the queue: the state of a channel that never connects.
+    All event loops in a process share that queue. If a loop closes before its results are delivered, another loop picks
+    them up and logs "Event loop is closed". gRPC offers no way to wait for a cancelled call, so this function sends one
+    more result through the queue as a barrier: the state of a channel that never connects.
     """
     async with grpc.aio.insecure_channel("127.0.0.1:1") as idle_channel:
         with contextlib.suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""Converts messages of the protocol to results for Python programs, and their arguments to fields of messages."""
+"""Converts protobuf responses to the models in `quiesce.models`, and Python arguments to protobuf field values."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from quiesce.rpc.fields import FieldKind, ModelField, get_enum_word, list_enum_w
 
 MessageT = TypeVar("MessageT", bound=Message)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# The protocol has larger numbers than `datetime`. One absurd value must not make a whole list unreadable.
+# The protocol allows larger values than `datetime`. Clamp them, so that one bad value cannot make a list unreadable.
 _MAX_MS = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
 _MODEL_BY_MESSAGE: dict[type[Message], type[Model[Any]]] = {}
 
 
 class Model(dict[str, Any], Generic[MessageT]):
-    """The base of jobs, snapshots, policies and the other results in `quiesce.models`.
+    """The base class of jobs, snapshots, policies and the other results in `quiesce.models`.
 
     A model is a dict whose keys are also attributes: `job.state` is `job["state"]`. It is a copy of the server's
-    answer, and does not change when the job or the policy does.
+    response, and is not updated when the job or policy changes.
 
     Attributes:
-        proto: the protobuf message of the answer, for programs that also use the gRPC API.
+        proto: the underlying protobuf message, for programs that also use the gRPC API.
     """
 
     proto: MessageT
@@ -43,19 +43,19 @@ class Model(dict[str, Any], Generic[MessageT]):
 
     @classmethod
     def from_proto(cls, message: MessageT) -> Self:
-        """Return the model of a protobuf message."""
+        """Convert a protobuf message to a model."""
         model: Self = cls({field.name: _read_field(message, field) for field in cls._model_fields})
         model.proto = message
         return model
 
     def __repr__(self) -> str:
-        # Most fields are empty most of the time. A token is a secret, which must not appear in logs.
+        # Omit empty fields, which are the majority, and tokens, which are secrets that must not appear in logs.
         fields = (f"{name}={_format_value(value)}" for name, value in self.items() if value and name != "token")
         return f"{type(self).__name__}({', '.join(fields)})"
 
     @classmethod
     def __get_pydantic_core_schema__(cls, _source: object, handler: Callable[[object], object]) -> object:
-        """Let a route of FastAPI declare a model as its return type."""
+        """Allow a FastAPI route to declare a model as its return type."""
         return handler(dict[str, Any])
 
 
@@ -68,12 +68,12 @@ def _format_value(value: object) -> str:
 
 
 def to_datetime(time_ms: int) -> datetime | None:
-    """Return the time for Unix milliseconds. 0 means "not set", and becomes None."""
+    """Convert Unix milliseconds to a datetime in UTC. 0 means "not set", and becomes None."""
     return _EPOCH + timedelta(milliseconds=min(max(time_ms, 0), _MAX_MS)) if time_ms else None
 
 
 def to_model(message: MessageT) -> Model[MessageT]:
-    """Return the model of a message of any type in `quiesce.models`."""
+    """Convert a protobuf message to the corresponding class in `quiesce.models`."""
     return _MODEL_BY_MESSAGE[type(message)].from_proto(message)
 
 
@@ -122,7 +122,7 @@ def stream_protos(models: Iterable[Model[MessageT]]) -> Iterator[MessageT]:
 
 
 def to_duration_ms(name: str, value: arguments.Duration | None) -> int:
-    """Check the duration in an argument, and return its milliseconds. None becomes 0, which means "not set"."""
+    """Validate a duration argument and convert it to milliseconds. None becomes 0, which means "not set"."""
     if value is None:
         return 0
     milliseconds = arguments.to_seconds(name, value) * 1000
@@ -132,7 +132,7 @@ def to_duration_ms(name: str, value: arguments.Duration | None) -> int:
 
 
 def to_enum_value(name: str, enum: Any, word: str) -> Any:
-    """Check the word in an argument, such as `run once`, and return its value. `enum` is the enum's descriptor."""
+    """Validate a string argument such as `run once`, and convert it to an enum value. `enum` is the descriptor."""
     numbers = {known_word: number for number, known_word in list_enum_words(enum).items() if number}
     number = numbers.get(re.sub("[-_]", " ", word)) if isinstance(word, str) else None
     if number is None:

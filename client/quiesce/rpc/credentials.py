@@ -1,7 +1,7 @@
-"""Credentials: what a client trusts, and how it proves who calls.
+"""Client credentials: the certificate authority (CA) that a client trusts, and the token that authenticates it.
 
-They are a value, which each client keeps for itself, so one program can use several clusters. The environment and the
-user's contexts only supply defaults.
+Each client keeps its own credentials, so one program can use several clusters. Environment variables and the user's
+saved contexts only supply defaults.
 """
 
 from __future__ import annotations
@@ -21,43 +21,47 @@ from quiesce.rpc.tls import TrustedAuthorities, read_file
 CA_VARIABLE = "QUIESCE_CA"
 TOKEN_VARIABLE = "QUIESCE_TOKEN"  # noqa: S105
 INSECURE_VARIABLE = "QUIESCE_INSECURE"
-# The metadata of a call with its token (RFC 6750).
+# The metadata key and prefix for the bearer token (RFC 6750).
 AUTHORIZATION = "authorization"
 BEARER = "Bearer "
-# The metadata with the address of the client for which a proxy calls. `quiesce web` sets the variable for each request.
+# The metadata key for the original client's address in a proxied call. `quiesce web` sets FORWARDED_HOST per request.
 FORWARDED_FOR = "x-forwarded-for"
 FORWARDED_HOST: ContextVar[str] = ContextVar("forwarded host", default="")
 Metadata = tuple[tuple[str, str], ...]
-# A token, or a function that returns the current one. The function is called for each call, and must not block.
+# A token, or a function that returns the current token. The function runs for every call, and must not block.
 TokenSource: TypeAlias = str | Callable[[], str]
 
 
 class Credentials(TypedDict):
-    """The arguments `ca`, `token` and `insecure`, all given: `Coordinator(address, **client.credentials)`."""
+    """The resolved `ca`, `token` and `insecure` arguments, for use as `Coordinator(address, **client.credentials)`."""
 
-    # The file with the certificate of the cluster's authority. Empty: no TLS.
+    # The path to the cluster's CA certificate, or empty to disable TLS.
     ca: str | Path
-    # Empty: none.
+    # Empty if the client does not authenticate.
     token: TokenSource
-    # Without TLS, other machines may be called too.
+    # Whether connections to remote hosts are allowed without TLS.
     insecure: bool
 
 
 def resolve_credentials(
     addresses: str, *, ca: str | Path | None = None, token: TokenSource | None = None, insecure: bool = False
 ) -> Credentials:
-    """Complete the arguments of a client with the defaults for its addresses, and check them.
+    """Fill in the credentials that a client did not specify, and check that they are safe for its addresses.
+
+    Defaults come from the environment, or from the saved context that matches one of the comma-separated `addresses`.
+    With an explicit `ca`, only the token is defaulted. With an empty `ca`, or with `insecure` alone, nothing is.
 
     Raises:
         InvalidRequest: an argument has the wrong type.
-        FileUnusable: the file with the contexts, or a certificate, cannot be read.
-        SecretWithoutTls, PlainTextRefused: the client needs TLS.
+        FileUnusable: the contexts file or a certificate cannot be read.
+        SecretWithoutTls, PlainTextRefused: TLS is required, but is not configured.
     """
     if not isinstance(ca, str | Path | None):
-        raise InvalidRequest(detail=f"`ca` must be the path of a file, such as ca.crt, not {type(ca).__name__}")
+        raise InvalidRequest(detail=f"`ca` must be a file path, such as ca.crt, not {type(ca).__name__}")
     if not isinstance(insecure, bool):
-        # The text "false" would count as true.
+        # The string "false" would be treated as true.
         raise InvalidRequest(detail=f"`insecure` must be True or False, not {type(insecure).__name__}")
+
     if ca is None and not insecure:
         defaults = find_default_credentials(addresses)
         ca = defaults["ca"]
@@ -65,9 +69,10 @@ def resolve_credentials(
         insecure = defaults["insecure"]
     elif ca and token is None:
         defaults = find_default_credentials(addresses)
-        # The token that belongs to another authority is for another cluster, and must not go to this one.
+        # A token that was saved with a different CA belongs to another cluster, and must not be sent to this one.
         if not defaults["ca"] or read_file(Path(defaults["ca"])) == read_file(Path(ca)):
             token = defaults["token"]
+
     credentials = Credentials(ca=Path(ca).absolute() if ca else "", token=_parse_token(token), insecure=insecure)
     for address in addresses.split(","):
         check_connection_allowed(address, credentials)
@@ -77,21 +82,24 @@ def resolve_credentials(
 def _parse_token(token: TokenSource | None) -> TokenSource:
     if token is None or callable(token):
         return token or ""
-    # The message must not show the value. A token from a file ends with a line break.
+    # The error must not reveal the value. Whitespace is stripped because a token read from a file ends in a newline.
     if not isinstance(token, str) or not (token.isascii() and token.strip().isprintable()):
-        raise InvalidRequest(detail="`token` must be a function, or a token: see `quiesce users tokens create --help`")
+        raise InvalidRequest(
+            detail="`token` must be a token string or a function that returns one. See "
+            "`quiesce users tokens create --help`"
+        )
     return token.strip()
 
 
 def find_default_credentials(addresses: str, context_name: str = "") -> Credentials:
-    """Return the credentials from the environment, or else from the user's context with one of the addresses.
+    """Return the credentials from the environment, falling back to the saved context that matches an address.
 
     Args:
         addresses: the addresses, separated by commas.
-        context_name: the context to prefer if several have the address (default: the current one).
+        context_name: the context to prefer if several match (default: the current context).
 
     Raises:
-        FileUnusable: the file with the contexts, or the certificate of the context, cannot be read.
+        FileUnusable: the contexts file or the context's CA certificate cannot be read.
     """
     ca = os.environ.get(CA_VARIABLE, "")
     token = os.environ.get(TOKEN_VARIABLE, "")
@@ -100,10 +108,14 @@ def find_default_credentials(addresses: str, context_name: str = "") -> Credenti
         return Credentials(ca=ca, token=token, insecure=is_insecure_by_default())
     name, context = named_context
     if context.ca:
+        # Load the certificate now, so that an error can mention the context that refers to it.
         try:
             TrustedAuthorities(Path(context.ca))
         except FileUnusable as error:
-            remedy = f"It belongs to context `{name}`. If that cluster is gone: quiesce context remove {name}"
+            remedy = (
+                f"The file belongs to context `{name}`. If that cluster no longer exists, run "
+                f"`quiesce context remove {name}`"
+            )
             raise FileUnusable(file=context.ca, detail=f"{error.fields['detail']}. {remedy}") from None
     return Credentials(
         ca=context.ca, token=token or context.token, insecure=context.is_insecure or is_insecure_by_default()
@@ -111,16 +123,16 @@ def find_default_credentials(addresses: str, context_name: str = "") -> Credenti
 
 
 def is_insecure_by_default() -> bool:
-    """Return whether the environment permits plain text to other machines."""
+    """Return whether QUIESCE_INSECURE allows connections to remote hosts without TLS."""
     return os.environ.get(INSECURE_VARIABLE, "").lower() in ("1", "true", "yes", "on")
 
 
 def check_connection_allowed(address: str, credentials: Credentials) -> None:
-    """Check that a connection to `host:port` has TLS if it needs it.
+    """Check that TLS is enabled if the connection to `host:port` requires it.
 
     Raises:
-        SecretWithoutTls: there is a token, but no TLS.
-        PlainTextRefused: there is no TLS, and the address may belong to another machine.
+        SecretWithoutTls: a token is set, but TLS is not enabled.
+        PlainTextRefused: the address may be remote, and neither TLS nor `insecure` is enabled.
     """
     if credentials["token"]:
         require_tls(credentials, "token")
@@ -129,14 +141,15 @@ def check_connection_allowed(address: str, credentials: Credentials) -> None:
 
 
 def require_tls(credentials: Credentials, secret_kind: str) -> None:
-    """Check that a secret, such as a "password", can be sent. Raises SecretWithoutTls."""
+    """Raise SecretWithoutTls unless TLS is enabled. `secret_kind`, such as "password", is used in the message."""
     if not credentials["ca"]:
         raise reasons.secret_without_tls(secret=secret_kind)
 
 
 def build_auth_metadata(credentials: Credentials) -> Metadata:
-    """Return the metadata that tells a daemon who calls."""
+    """Return the gRPC metadata that identifies the caller: its token and, for a proxy, the original client's host."""
     source = credentials["token"]
     token = source() if callable(source) else source
     metadata = ((AUTHORIZATION, BEARER + token),) if token else ()
-    return (*metadata, (FORWARDED_FOR, host)) if (host := FORWARDED_HOST.get()) else metadata
+    forwarded_host = FORWARDED_HOST.get()
+    return (*metadata, (FORWARDED_FOR, forwarded_host)) if forwarded_host else metadata

@@ -1,6 +1,6 @@
-"""Typed errors in responses.
+"""Converts between Quiesce errors and gRPC statuses, so that a client raises the same error as the server did.
 
-An error is a google.rpc.Status with ErrorInfo, and with RetryInfo if a retry is useful.
+An error is sent as a google.rpc.Status with an ErrorInfo detail, plus a RetryInfo detail if it is retryable.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from quiesce import errors, reasons
 from quiesce.errors import QuiesceError
 
 DOMAIN = "quiesce"
-# A key in the metadata of ErrorInfo, beside the fields of the error. Clients that do not know the reason need it.
+# An extra key in the ErrorInfo metadata, which lets a client decide whether to retry an error with an unknown reason.
 _RETRYABLE = "retryable"
 _STATUS_KEY = "grpc-status-details-bin"
 
 
-# The maximum size of an error's fields together, in bytes. They travel as metadata, of which a receiver accepts 8 KiB.
-# They are sent twice: as text, where one byte may take three, and as details in base 64.
+# The maximum total size of an error's fields. They are sent as gRPC metadata, which receivers limit to 8 KiB, and they
+# appear twice: in the message, where escaping can triple their size, and in the base64-encoded details.
 _MAX_FIELD_BYTES = 1_000
 
 
@@ -40,16 +40,19 @@ def _to_status_proto(error: QuiesceError) -> status_pb2.Status:
 
 
 def _truncate_error_fields(fields: Mapping[str, str]) -> dict[str, str]:
-    """Shorten the fields so that they fit into the metadata of an answer. Shortened fields end in `…`."""
+    """Truncate the fields to fit into the response metadata. A truncated field ends in `…`."""
     encoded = {name: text.encode(errors="replace") for name, text in fields.items()}
     remaining_bytes = _MAX_FIELD_BYTES
     truncated = {}
+    # Each field gets an equal share of the remaining bytes. Going from short to long passes unused bytes on.
     for index, name in enumerate(sorted(encoded, key=lambda name: len(encoded[name]))):
         raw = encoded[name]
         budget_bytes = remaining_bytes // (len(encoded) - index)
-        truncated[name] = (
-            fields[name] if len(raw) <= budget_bytes else raw[: budget_bytes - 3].decode(errors="ignore") + "…"
-        )
+        if len(raw) <= budget_bytes:
+            truncated[name] = fields[name]
+        else:
+            # The ellipsis takes three bytes in UTF-8.
+            truncated[name] = raw[: budget_bytes - 3].decode(errors="ignore") + "…"
         remaining_bytes -= min(len(raw), budget_bytes)
     return {name: truncated[name] for name in fields}
 
@@ -61,16 +64,16 @@ def _pack_into_any(message: Any) -> any_pb2.Any:
 
 
 def to_grpc_status(error: QuiesceError) -> grpc.Status:
-    """Return the complete status with which an error ends a call.
+    """Convert an error to the gRPC status with which a server aborts the call.
 
-    Code that ends a call keeps only this status. The caller may be slow to receive it, and the traceback of the error
-    would keep the request and the answer in memory until then.
+    Handlers should keep only this status and drop the error. The client may be slow to receive the status, and the
+    error's traceback would keep the request and the response in memory until then.
     """
     return cast("grpc.Status", rpc_status.to_status(_to_status_proto(error)))
 
 
 async def abort_call(context: grpc.aio.ServicerContext[Any, Any], status: grpc.Status) -> NoReturn:
-    """End a call with a status."""
+    """Abort a call with the given status."""
     await context.abort(status.code, status.details, status.trailing_metadata)
     raise AssertionError  # abort never returns
 
@@ -78,7 +81,11 @@ async def abort_call(context: grpc.aio.ServicerContext[Any, Any], status: grpc.S
 def from_rpc_error(
     error: grpc.RpcError, *, addresses: str, seconds: float = 0.0, operation: str = "the call"
 ) -> QuiesceError:
-    """Return the typed error that a failed call contains, or else the one that fits its status."""
+    """Convert a failed gRPC call to a Quiesce error.
+
+    If the server attached a typed error to the trailing metadata, rebuild that error. Otherwise, choose an error from
+    the status code, and use `addresses`, `seconds` and `operation` in its message.
+    """
     rpc_error = cast("grpc.aio.AioRpcError", error)
     for key, value in rpc_error.trailing_metadata() or ():
         if key == _STATUS_KEY:
@@ -88,6 +95,7 @@ def from_rpc_error(
                     fields = dict(info.metadata)
                     retryable = fields.pop(_RETRYABLE, "") == "true"
                     return reasons.build_error_from_reason(info.reason, fields, retryable=retryable)
+
     text = rpc_error.details() or rpc_error.code().name
     match rpc_error.code():
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.CANCELLED:
@@ -97,7 +105,9 @@ def from_rpc_error(
         case grpc.StatusCode.RESOURCE_EXHAUSTED | grpc.StatusCode.INVALID_ARGUMENT:
             return errors.InvalidRequest(detail=text)
         case grpc.StatusCode.UNIMPLEMENTED:
-            detail = f"{addresses} does not offer this service. Check whether it is a node or a coordinator"
+            detail = (
+                f"{addresses} does not offer this service. Check that node and coordinator addresses are not swapped"
+            )
             return errors.InvalidRequest(detail=detail)
         case _:
             return QuiesceError(detail=f"{rpc_error.code().name}: {text}")

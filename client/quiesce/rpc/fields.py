@@ -1,7 +1,7 @@
-"""What the fields of the protocol mean beyond their protobuf types: times, durations, ids and the words of enums.
+"""Classifies protobuf fields by their meaning, such as timestamp, duration or id, and gives enum values readable names.
 
-The models of the client library, their generator and the JSON output of the commands all follow these rules. The
-generator runs before the messages exist, so this module must not import them.
+The client's models, the generator that writes them, and the command line's JSON output all follow these rules. The
+generator runs before the message classes exist, so this module must not import them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-# The fields that are points in time. Other fields in milliseconds are durations.
+# The `_ms` fields that are timestamps. All other `_ms` fields are durations.
 TIMESTAMP_FIELDS = frozenset(
     (
         "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "completed_ms",
@@ -25,7 +25,7 @@ TIMESTAMP_FIELDS = frozenset(
 )  # fmt: skip
 # The fields of these messages appear directly in their parent, so that callers write `policy.name`.
 _INLINED_FIELDS = frozenset(("Policy.spec", "SnapshotDetails.summary"))
-# Without its unit, or next to an inlined message, the name of each of these fields would be taken or unclear.
+# These names would be unclear without their unit suffix, or would collide with a field of an inlined message.
 _RENAMED_FIELDS = {
     "Policy.drill": "drill_status",
     "Policy.next_ms": "next_run",
@@ -64,7 +64,7 @@ class ModelField(NamedTuple):
 
 
 def list_model_fields(message_descriptor: Any) -> Iterator[ModelField]:
-    """Yield the fields that the model of a message has."""
+    """Yield the model fields for a message type, applying inlining and renames, and dropping unit suffixes."""
     for field in message_descriptor.fields:
         path = f"{message_descriptor.name}.{field.name}"
         if path in _INLINED_FIELDS:
@@ -94,11 +94,11 @@ def classify_field(field: Any) -> FieldKind:
 
 @functools.cache
 def list_enum_words(enum: Any) -> dict[int, str]:
-    """Return the words for the values of an enum, such as `catching up` for SERVING_STATE_CATCHING_UP."""
+    """Map each enum number to a readable name, such as `catching up` for SERVING_STATE_CATCHING_UP."""
     prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"
     return {value.number: value.name.removeprefix(prefix).lower().replace("_", " ") for value in enum.values}
 
 
 def get_enum_word(enum: Any, number: int) -> str:
-    """Return the word for a value of an enum. A value that only a newer server knows appears as its number."""
+    """Return the readable name of an enum value. An unknown value from a newer server is shown as its number."""
     return list_enum_words(enum).get(number, str(number))

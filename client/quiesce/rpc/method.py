@@ -1,4 +1,7 @@
-"""A method of the protocol, and a call of it, as values. The generated `methods_pb2.py` lists the methods."""
+"""Represents gRPC methods and calls as objects, so that generic code can route and retry any call.
+
+The generated `methods_pb2.py` defines an `RpcMethod` for each method in the protocol.
+"""
 
 from __future__ import annotations
 
@@ -22,31 +25,31 @@ ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Idempotency(Enum):
-    """What a second attempt does if the answer to the first one was lost: the `idempotency_level` of a method."""
+    """Whether a call can be retried after its response was lost. Mirrors the method's `idempotency_level` option."""
 
     # The call changes nothing.
     READ_ONLY = MethodOptions.NO_SIDE_EFFECTS
-    # The second attempt finds the change already made, and gives the same answer.
+    # A retry finds that the change was already made, and returns the same response.
     IDEMPOTENT = MethodOptions.IDEMPOTENT
-    # The second attempt would make the change twice, or fail because it is already made.
+    # A retry would apply the change twice, or fail because it was already made.
     NOT_IDEMPOTENT = MethodOptions.IDEMPOTENCY_UNKNOWN
 
 
 @dataclass(slots=True)
 class RpcCall(Generic[ResponseT]):
-    """A request for a method, which is not sent yet: `rpc.Policies.Get(name="nightly")`."""
+    """A call that has not been sent yet, such as `rpc.Policies.Get(name="nightly")`."""
 
     method: RpcMethod[..., Any, ResponseT]
     # A message, or an asynchronous iterable of messages for an upload.
     request: Any
-    # That of the method. Change it if it depends on the request.
+    # Defaults to the method's idempotency. Override it if it depends on the request.
     idempotency: Idempotency
     # Sent in addition to the metadata of the connection.
     metadata: tuple[tuple[str, str], ...] = ()
 
 
 class RpcMethod(Generic[Fields, RequestT, ResponseT]):
-    """A method such as `quiesce.v1.Jobs.Get`. Its descriptor says whether it streams, and may be retried."""
+    """A gRPC method, such as `quiesce.v1.Jobs.Get`. Streaming and idempotency are read from its descriptor."""
 
     def __init__(self, name: str, request_class: Callable[Fields, RequestT], response_class: type[ResponseT]) -> None:
         self._descriptor = descriptor_pool.Default().FindMethodByName(name)
@@ -59,15 +62,15 @@ class RpcMethod(Generic[Fields, RequestT, ResponseT]):
         self.idempotency = Idempotency(self._descriptor.GetOptions().idempotency_level)
 
     def __call__(self, /, *args: Fields.args, **fields: Fields.kwargs) -> RpcCall[ResponseT]:
-        """Return a call whose request has these fields. InvalidRequest names a field with a wrong value."""
+        """Build a call from request fields. Raise InvalidRequest, with the field name, if a value is invalid."""
         return self.with_request(build_message(self._request_class, *args, **fields))
 
     def with_request(self, request: RequestT) -> RpcCall[ResponseT]:
-        """Return a call with a request that exists already."""
+        """Build a call from an existing request message."""
         return RpcCall(self, request, self.idempotency)
 
     def bind(self, channel: grpc.aio.Channel) -> Any:
-        """Return gRPC's callable for this method on a channel, as a stub has it."""
+        """Return the gRPC callable for this method on a channel, like the one in a generated stub."""
         create_callable: Any = channel.unary_stream if self.is_stream else channel.unary_unary
         if self.is_upload:
             create_callable = channel.stream_stream

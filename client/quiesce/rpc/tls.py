@@ -1,7 +1,7 @@
-"""The certificate authorities that a connection trusts.
+"""Loads the certificate authorities (CAs) that connections trust.
 
-New connections use a changed file, so an authority is replaced without a restart. While the file is incomplete, because
-it is being copied, its content from before is used.
+The CA file is reloaded when it changes, so a CA can be rotated without a restart. If the file is temporarily invalid,
+for example while it is being copied, the previous certificates remain in use.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from quiesce.errors import FileUnusable
 
 # Every daemon's certificate is valid for this DNS name. It is checked instead of the address, so addresses may change.
 DNS_NAME = "quiesce"
-# How often to look whether the files have changed. Each call of a client asks.
+# The minimum interval between checks for changed files, because a client requests the certificates on every call.
 RELOAD_INTERVAL_S = 1.0
 
 
 class TrustedAuthorities:
-    """A file with the certificates of the authorities that have issued the certificates of all daemons.
+    """A CA file: the certificates of the authorities that issue the daemons' certificates.
 
     Raises:
         FileUnusable: the file cannot be read, or contains no certificate.
@@ -33,11 +33,12 @@ class TrustedAuthorities:
         self.load_certificates()
 
     def load_certificates(self) -> bytes:
-        """Return the certificates in the format PEM, as they were at most a second ago."""
+        """Return the certificates in PEM format, rereading the file at most once per second."""
         if not self._certificates or self._next_check_s < time.monotonic():
             try:
                 file_content = read_file(self.path)
                 if not self._certificates or file_content != self._certificates:
+                    # Validate the new content before using it.
                     self.add_to_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), file_content)
                     self._certificates = file_content
             except FileUnusable as error:
@@ -48,7 +49,7 @@ class TrustedAuthorities:
         return self._certificates
 
     def add_to_context(self, context: ssl.SSLContext, file_content: bytes) -> None:
-        """Let a context trust the authorities in the content of the file. Raises FileUnusable."""
+        """Add the CA certificates in `file_content` to an SSL context, or raise FileUnusable."""
         try:
             context.load_verify_locations(cadata=file_content.decode("ascii", "ignore"))
         except (ValueError, ssl.SSLError) as error:
@@ -66,8 +67,8 @@ def read_authority_ends(path: Path) -> list[int]:
 
 
 def warn_reload_failed(error: Exception) -> None:
-    """Log that changed files cannot be used."""
-    logging.getLogger(__name__).warning("changed certificates are not used yet, but those from before: %s", error)
+    """Log a warning that changed certificate files could not be loaded."""
+    logging.getLogger(__name__).warning("could not reload certificates, still using the previous ones: %s", error)
 
 
 def read_file(path: Path) -> bytes:

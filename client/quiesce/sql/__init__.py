@@ -1,7 +1,9 @@
-"""OrientDB's SQL, executed in the client: parser, syntax tree, query planner, queries and changes.
+"""The SQL engine. It implements OrientDB's dialect, and runs in the client rather than on the nodes.
 
-parsing/ turns the text of a statement into a syntax tree, and execution.py runs it: a SELECT with reads/, and other
-statements with writes/ and schema_statements.py. scripts.py adds variables and transactions.
-They reach the database only through the protocols in database_access.py. point_queries.py runs queries on snapshots.
-The package prints nothing: that is the task of quiesce_cli.terminal.console.
+parsing/ turns a statement into a syntax tree, and execution.py runs it: queries through reads/, record changes
+through writes/, and schema changes through schema_statements.py. scripts.py adds variables and transactions, and
+point_queries.py runs queries against a backup.
+
+The engine accesses the database only through the interfaces in database_access.py. It never prints anything:
+quiesce_cli.terminal.console displays the results.
 """

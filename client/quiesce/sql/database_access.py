@@ -1,4 +1,6 @@
-"""What the engine needs of a database: views to read, and transactions. `quiesce.client.sql.statements` implements it.
+"""The interface between the SQL engine and a database: consistent views for reading, and atomic writes.
+
+`quiesce.client.sql.statements` implements it for a running cluster, and point_queries.py for a recovery point.
 
 The format of index keys is described in docs/formats/index-key.md.
 """
@@ -22,18 +24,18 @@ from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.databases_pb2 import Database, IndexField, SchemaChange
 from quiesce.v1.records_pb2 import Operation, Record
 
-# The key of an entry whose place in the order is unknown, because a transaction has changed its record.
+# Placeholder key for an index entry whose sort position is unknown, because the open transaction changed its record.
 UNORDERED_KEY = b""
-# A scan passes on the node's messages, because converting one costs more than testing a condition on it.
+# Scans yield the node's protobuf messages unconverted, because converting one costs more than filtering it.
 ScannedRecord: TypeAlias = Record | RawRecord
-# Reads records by their ids. Ids without a record are left out.
+# Reads records by id, and omits the records that do not exist.
 Fetch = Callable[[Sequence[RID]], Iterable[RawRecord]]
 # Maximum number of ids in one request. A query with a LIMIT may need only the first records.
 FETCH_IDS = 1_000
 
 
 class IndexPage(NamedTuple):
-    """Consecutive entries of an index, each with its key and its record id, and optionally their records."""
+    """A run of consecutive index entries as (key, record id) pairs, optionally with their records."""
 
     entries: list[tuple[bytes, RID]]
     records: list[RawRecord]
@@ -41,23 +43,23 @@ class IndexPage(NamedTuple):
 
 
 class DatabaseView(ABC):
-    """One state of a database: in the cluster, in a transaction, or at a recovery point.
+    """A consistent state of a database: in the cluster, in a transaction, or at a recovery point.
 
-    Records come in batches that fit into memory, so a caller need not know that answers have a size limit.
+    Records are returned in batches that fit in memory, so callers need not handle the response size limit.
     """
 
     schema: Schema
 
     def get(self, rids: Sequence[RID]) -> Iterator[RawRecord]:
-        """Yield the records of any number of ids, in order. Ids without a record are left out."""
+        """Yield the records with the given ids, in order, skipping missing ones. Any number of ids is allowed."""
         return fetch_records(self.fetch_batch, rids)
 
     def get_batches(self, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:
-        """Yield the record of each id or None, in order. Each batch costs one request."""
+        """Yield the given records in order, with None for a missing record. Each batch costs one request."""
         return _fetch_batches(self.fetch_batch, rids)
 
     def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[RawRecord]]:
-        """Yield the records of some record clusters, in the order of their ids."""
+        """Yield the records in the given record clusters, ordered by record id."""
         for cluster_id in sorted(self.schema.clusters):
             if cluster_id in cluster_ids and self.schema.count_records([cluster_id]):
                 yield from (list(map(RawRecord.from_proto, batch)) for batch in self.scan(cluster=cluster_id))
@@ -66,9 +68,9 @@ class DatabaseView(ABC):
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[Sequence[ScannedRecord]]:
-        """Yield the records of a class and its sub-classes, or of a record cluster. `limit` 0 means all.
+        """Yield the records of a class and its subclasses, or of a record cluster. A `limit` of 0 means no limit.
 
-        One scan can run at a time.
+        Only one scan can run at a time.
         """
 
     @abstractmethod
@@ -77,19 +79,20 @@ class DatabaseView(ABC):
 
     @abstractmethod
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
-        """Return the records of some keys without duplicates, or None if a key has too many records."""
+        """Return the records stored under the given index keys, without duplicates. None if a key matches too many."""
 
     @abstractmethod
     def read_ranges(
         self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
-        """Yield the entries in ascending ranges of an index, in at least one page. Other reads may run in between.
+        """Yield the index entries within `ranges`, which must be sorted in ascending order.
 
-        Entries with UNORDERED_KEY come before all others. If `first_records` is 0, the pages have no records. Otherwise
-        the first page has about so many, and later pages have more.
+        At least one page is yielded, and other reads may run between pages. Entries with UNORDERED_KEY come first.
+        If `first_records` is 0, the pages contain only entries. Otherwise they also contain the records: about
+        `first_records` in the first page, and more in later pages.
 
         Raises:
-            IndexNotBuilt, ReadTooLarge: the node cannot read these entries, but a scan finds their records.
+            IndexNotBuilt, ReadTooLarge: the node cannot read these entries. The caller can fall back to a scan.
         """
 
     @abstractmethod
@@ -98,7 +101,10 @@ class DatabaseView(ABC):
 
 
 class DatabaseAccess(Protocol):
-    """The database of a statement or script. If another one gets its name, views and writes raise DatabaseReplaced."""
+    """The database that a statement or script runs against.
+
+    If a different database takes over its name, views and writes raise DatabaseReplaced.
+    """
 
     def open_view(self) -> AbstractContextManager[DatabaseView]:
         """Open the current state for reading. It contains all earlier writes."""
@@ -111,24 +117,27 @@ class DatabaseAccess(Protocol):
         continues: bool = False,
         expectations: Sequence[Operation] = (),
     ) -> Sequence[tuple[RID, int]]:
-        """Apply all writes exactly once, or none, as a part of a statement. Return each record's id and version.
+        """Apply the writes atomically and exactly once, and return the id and version of each record.
 
-        `continues` says that the statement has further writes. If one of the `expectations` fails, nothing is applied.
-        Their results follow those of the writes.
+        Set `continues` if the statement will send more writes. `expectations` are preconditions: if one fails,
+        nothing is applied. Their results are appended after the write results.
         """
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
-        """Apply all changes to the schema, or none, and return the new definition."""
+        """Apply the schema changes atomically, and return the new database definition."""
 
     def is_view_lost(self, error: QuiesceError) -> bool:
-        """Return whether a view has ended with this error, for example because its node has failed.
+        """Return whether the error means that a view was lost, for example because its node failed.
 
-        Nothing was changed then, and the same statement may succeed with a new view.
+        In that case nothing was changed, and the statement can be retried with a new view.
         """
 
 
 def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:
-    """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
+    """Yield the given records in order, with None for a missing record.
+
+    Each batch is one response. The number of ids per request adapts to the size of the records.
+    """
     start = 0
     count = FETCH_IDS
     while batch := rids[start : start + count]:
@@ -140,18 +149,18 @@ def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord
             count = max(1, len(batch) // 4)
             continue
         start += len(batch)
-        # Aim at half the limit, because the node has read a whole answer in vain when it refuses a request.
-        record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
-        count = max(1, min(2 * count, FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
+        # Aim for half the limit, because the node wastes a full response's worth of reads on a rejected request.
+        average_record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
+        count = max(1, min(2 * count, FETCH_IDS, READ_RESPONSE_BYTES // 2 // average_record_bytes))
         yield list(map(records.get, batch))
 
 
 def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[RawRecord]:
-    """Yield the records of any number of ids, in order. Ids without a record are left out."""
+    """Yield the records with the given ids, in order, skipping missing ones. Any number of ids is allowed."""
     return filter(None, chain.from_iterable(_fetch_batches(fetch, rids)))
 
 
-# Converts a decoded key, which contains the values of JSON, to the values of documents.
+# A decoded key contains plain JSON values. These functions convert them to the types that documents use.
 _KEY_CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "LONG": Long,
     "DATE": lambda value: EPOCH + value * MILLISECOND,

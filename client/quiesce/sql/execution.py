@@ -1,4 +1,7 @@
-"""Runs a parsed statement: `run_query` yields the rows of a SELECT, `run_command` runs every statement that changes."""
+"""Runs parsed statements: `run_query` runs a SELECT, and `run_command` modifies records or the schema.
+
+Both retry with a new view if a node fails before the statement has returned a row or changed a record.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +42,19 @@ MAX_ATTEMPTS = 3
 
 @dataclass(frozen=True, slots=True)
 class StatementResult:
-    """The result of a statement that changes something, or of a script."""
+    """The result of a write statement or a script."""
 
     # The number of records that were created, changed or deleted.
     count: int = 0
     # The new records.
     records: Sequence[SqlRow] = ()
-    # The new definition of the database, if the statement has changed the schema.
+    # The new database definition, if the statement changed the schema.
     database: Database | None = None
-    # The number of writes of records. If it is above 1, other clients and snapshots may have seen a part of them.
+    # The number of atomic write batches. With several, other clients and snapshots may have seen a partial result.
     batches: int = 0
     # The rows of RETURN. For a script, the rows of its last statement.
     rows: Sequence[SqlRow] = ()
-    # The id under which the change log has the written records. A script has one for each statement or transaction.
+    # The ids that identify the writes in the change log. A script uses one id for each statement or transaction.
     statement_ids: Sequence[int] = field(default=(), compare=False)
 
     @property
@@ -61,10 +64,10 @@ class StatementResult:
 
 
 def check_calls(statement: object) -> None:
-    """Check the calls of a statement before it runs. Otherwise it would depend on the records whether they fail.
+    """Validate all function and method calls up front, so that an invalid call fails even if no record matches.
 
     Raises:
-        StatementNotSupported, UnfitValue: a function or method is unknown, or does not take its arguments.
+        StatementNotSupported, UnfitValue: a function or method is unknown, or has the wrong number of arguments.
     """
     nodes = list(walk_syntax_tree(statement))
     # The planner checks the aggregates and `expand` of a query.
@@ -78,15 +81,15 @@ def check_calls(statement: object) -> None:
 
 
 def run_query(database: DatabaseAccess, select: object) -> Generator[SqlRow]:
-    """Yield the rows of a SELECT. All of them, with everything that they are computed from, belong to one state.
+    """Yield the rows of a SELECT. The whole query, including links and subqueries, reads one consistent view.
 
     Raises:
-        InvalidRequest: it is another statement.
-        UnknownClass, UnfitValue, StatementTooLarge, ...: the query cannot be answered.
-        OutOfService, NoAnswer, ScanStalled: the view ended after the first row.
+        InvalidRequest: the statement is not a SELECT.
+        UnknownClass, UnfitValue, StatementTooLarge, ...: the query failed.
+        OutOfService, NoAnswer, ScanStalled: the view was lost after the first row was returned.
     """
     if not isinstance(select, Select):
-        raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
+        raise InvalidRequest(detail="`query` takes a SELECT; use `command` to modify records or the schema")
     return _run_select_with_retries(database, select)
 
 
@@ -108,9 +111,9 @@ def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
     """Run a statement that changes records or the schema.
 
     Raises:
-        InvalidRequest: the statement changes nothing.
-        PartlyApplied: it failed after it had changed some records.
-        QuiesceError: it failed, and nothing was changed.
+        InvalidRequest: the statement is not a write statement.
+        PartlyApplied: the statement failed after changing some records.
+        QuiesceError: the statement failed, and nothing was changed.
     """
     if not isinstance(statement, WriteStatement):
         raise InvalidRequest(detail="`command` takes a statement that changes records or the schema; use `query`")
@@ -129,14 +132,15 @@ def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
 def execute_write_statement(
     database: DatabaseAccess, statement: WriteStatement, progress: StatementProgress
 ) -> StatementResult:
-    """Run a statement once, and count its writes in `progress`."""
+    """Run a write statement without retrying it, and count its writes in `progress`."""
     check_calls(statement)
     if isinstance(statement, SchemaStatement):
         with database.open_view() as view:
             changes = plan_schema_changes(statement, view.schema)
         return StatementResult(database=database.alter_schema(changes) if changes else None)
     executor = WriteExecutor(database, progress)
-    return replace(_change_records(executor, statement), rows=executor.compute_returned_rows() or ())
+    result = _change_records(executor, statement)
+    return replace(result, rows=executor.compute_returned_rows() or ())
 
 
 def _change_records(executor: WriteExecutor, statement: RecordStatement) -> StatementResult:
@@ -148,7 +152,8 @@ def _change_records(executor: WriteExecutor, statement: RecordStatement) -> Stat
         case CreateEdge():
             return _build_creation_result(executor.create_edge(statement))
         case Update(upsert=True):
-            return StatementResult(*executor.upsert(statement))
+            count, new_records = executor.upsert(statement)
+            return StatementResult(count, new_records)
         case Update():
             return StatementResult(executor.update(statement))
         case Delete():

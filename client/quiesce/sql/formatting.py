@@ -17,23 +17,21 @@ _RESERVED = frozenset(
 )  # fmt: skip
 # Operator precedence, lowest first. An operand with a lower precedence gets parentheses.
 _OR, _AND, _NOT, _COMPARISON, _CONCAT, _SUM, _PRODUCT, _SIGN, _POSTFIX = range(9)
+_ARITHMETIC_PRECEDENCE = {"||": _CONCAT, "+": _SUM, "-": _SUM, "*": _PRODUCT, "/": _PRODUCT, "%": _PRODUCT}
 
 
 def quote_identifier(name: str) -> str:
-    """Return the text of a name for places that allow only a name. Special characters need backticks."""
+    """Format a name for a position where no keyword is allowed. Names with special characters get backticks."""
     return name if name[:1] == "@" or _PLAIN_NAME.match(name) else f"`{name}`"
 
 
 def quote_identifier_or_keyword(name: str) -> str:
-    """Return the text of a name for places that also allow a keyword.
-
-    Keywords and special characters need backticks.
-    """
+    """Like `quote_identifier`, but also quote reserved words, for a position where a keyword is allowed."""
     return f"`{name}`" if name.upper() in _RESERVED else quote_identifier(name)
 
 
 def format_literal(value: Any) -> str:
-    """Return the text of a literal."""
+    """Format a value as an SQL literal."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -54,11 +52,13 @@ def format_literal(value: Any) -> str:
 
 
 def format_expression(expression: syntax.Expression) -> str:
-    """Return the text of an expression."""
-    return _format_with_precedence(expression)[0]
+    """Format an expression as SQL."""
+    text, _ = _format_with_precedence(expression)
+    return text
 
 
 def _format_with_precedence(expression: syntax.Expression) -> tuple[str, int]:  # noqa: C901  one case for each form
+    """Return an expression's SQL, and the precedence of its outermost operator so that callers can parenthesize it."""
     match expression:
         case syntax.Literal(value, parameter):
             return parameter or format_literal(value), _POSTFIX
@@ -78,37 +78,30 @@ def _format_with_precedence(expression: syntax.Expression) -> tuple[str, int]:  
         case syntax.FunctionCall(name, arguments):
             return f"{quote_identifier(name)}({', '.join(map(format_expression, arguments))})", _POSTFIX
         case syntax.MethodCall(base, name, arguments):
-            return (
-                (
-                    f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}"
-                    f"({', '.join(map(format_expression, arguments))})"
-                ),
-                _POSTFIX,
-            )
+            receiver = _format_operand(base, _POSTFIX)
+            argument_list = ", ".join(map(format_expression, arguments))
+            return f"{receiver}.{quote_identifier(name)}({argument_list})", _POSTFIX
         case syntax.Subquery(select):
             return f"({format_select(select)})", _POSTFIX
         case syntax.Arithmetic(operator, left, right):
-            precedence = _PRODUCT if operator in "*/%" else _CONCAT if operator == "||" else _SUM
-            return (
-                f"{_format_operand(left, precedence)} {operator} {_format_operand(right, precedence + 1)}",
-                precedence,
-            )
+            precedence = _ARITHMETIC_PRECEDENCE[operator]
+            left_text = _format_operand(left, precedence)
+            # The operators are left-associative, so `a - (b - c)` must keep its parentheses.
+            right_text = _format_operand(right, precedence + 1)
+            return f"{left_text} {operator} {right_text}", precedence
         case syntax.Negative(operand):
             return f"- {_format_operand(operand, _SIGN)}", _SIGN
         case syntax.Comparison(comparator, left, right):
             return f"{_format_operand(left, _CONCAT)} {comparator} {_format_operand(right, _CONCAT)}", _COMPARISON
         case syntax.Between(operand, low, high):
-            return (
-                (
-                    f"{_format_operand(operand, _CONCAT)} BETWEEN {_format_operand(low, _CONCAT)} AND "
-                    f"{_format_operand(high, _CONCAT)}"
-                ),
-                _COMPARISON,
-            )
+            bounds = f"{_format_operand(low, _CONCAT)} AND {_format_operand(high, _CONCAT)}"
+            return f"{_format_operand(operand, _CONCAT)} BETWEEN {bounds}", _COMPARISON
         case syntax.IsNull(operand, negated):
-            return f"{_format_operand(operand, _CONCAT)} IS {'NOT ' if negated else ''}NULL", _COMPARISON
+            keywords = "IS NOT NULL" if negated else "IS NULL"
+            return f"{_format_operand(operand, _CONCAT)} {keywords}", _COMPARISON
         case syntax.IsDefined(operand, negated):
-            return f"{_format_operand(operand, _CONCAT)} IS {'NOT ' if negated else ''}DEFINED", _COMPARISON
+            keywords = "IS NOT DEFINED" if negated else "IS DEFINED"
+            return f"{_format_operand(operand, _CONCAT)} {keywords}", _COMPARISON
         case syntax.ContainsWhere(operand, condition):
             return f"{_format_operand(operand, _CONCAT)} CONTAINS ({format_expression(condition)})", _COMPARISON
         case syntax.Not(operand):
@@ -126,7 +119,7 @@ def _format_operand(expression: syntax.Expression, min_precedence: int) -> str:
 
 
 def format_select(select: syntax.Select) -> str:
-    """Return the text of a query."""
+    """Format a parsed SELECT statement as SQL."""
     parts = ["SELECT"]
     if select.distinct:
         parts.append("DISTINCT")
@@ -156,18 +149,18 @@ def format_select(select: syntax.Select) -> str:
 
 
 def format_lets(lets: tuple[syntax.QueryVariable, ...]) -> str:
-    """Return the text of the LET of a query."""
+    """Format a query's LET clause as SQL."""
     return "LET " + ", ".join(f"{quote_identifier(let.name)} = {format_expression(let.expression)}" for let in lets)
 
 
 def format_projection(projection: syntax.Projection) -> str:
-    """Return the text of a column."""
+    """Format one column of the SELECT list as SQL."""
     text = format_expression(projection.expression)
     return text if projection.alias is None else f"{text} AS {quote_identifier_or_keyword(projection.alias)}"
 
 
 def get_column_name(projection: syntax.Projection) -> str:
-    """Return the name of a column in the result: its alias, or its text as in OrientDB."""
+    """Return the name of a result column: its alias or, as in OrientDB, the text of its expression."""
     if projection.alias is not None:
         return projection.alias
     expression = projection.expression
@@ -175,7 +168,7 @@ def get_column_name(projection: syntax.Projection) -> str:
 
 
 def format_target(target: syntax.Target) -> str:
-    """Return the text of a target."""
+    """Format the target of a FROM clause as SQL."""
     match target:
         case syntax.ClassTarget(name):
             return quote_identifier_or_keyword(name)

@@ -1,4 +1,4 @@
-"""SQL on a database at a recovery point: queries without indexes, and no changes.
+"""Runs read-only SQL on a database at a recovery point, without restoring it. Indexes are not available.
 
 `query_point_database` runs one query. `PointScriptSession` runs several statements with variables, as the console does.
 """
@@ -30,7 +30,7 @@ def query_point_database(database: PointDatabase, statement: object) -> Generato
     """Yield the rows of a SELECT, given as text or syntax tree. A restored cluster would return the same rows.
 
     Raises:
-        SnapshotReadOnly: the statement changes something.
+        SnapshotReadOnly: the statement is a write statement.
         IndexNotInSnapshot: the target is an index.
         DatabaseImporting: the database was being imported at the recovery point.
         InvalidStatement, UnknownClass, StatementTooLarge, ...: as for a query on a cluster.
@@ -41,13 +41,13 @@ def query_point_database(database: PointDatabase, statement: object) -> Generato
 
 
 def check_read_only(statement: object, database_name: str) -> None:
-    """Raise SnapshotReadOnly if a statement is a change, even one that would find no record."""
+    """Raise SnapshotReadOnly for any write statement, even if it would match no records."""
     if any(isinstance(node, WriteStatement) for node in walk_syntax_tree(statement)):
         raise reasons.snapshot_read_only(database=database_name)
 
 
 def build_visible_definition(database: PointDatabase) -> Database:
-    """Return the definition as clients saw it: without the record clusters that a merge was filling.
+    """Return the database definition as clients saw it, without record clusters that were still being imported.
 
     Raises:
         DatabaseImporting: the whole database was being imported.
@@ -71,16 +71,16 @@ class PointScriptSession(ScriptSession):
         self._database_name = database.definition.name
 
     def execute(self, step: ScriptStep) -> StatementResult:
-        """Run a statement. Raises SnapshotReadOnly for a change, also inside a transaction."""
+        """Run a statement. Raises SnapshotReadOnly for a write, even inside a transaction."""
         check_read_only(step, self._database_name)
         return super().execute(step)
 
 
 class PointView(DatabaseView):
-    """A database at a recovery point. It has only one state, so it is also its own `DatabaseAccess`.
+    """A view of a database at a recovery point. Its state never changes, so it also serves as the `DatabaseAccess`.
 
-    `on_read` gets the number of records that a read has delivered, and its total. So a long query without matches does
-    not look like a stall. The constructor raises the error of `build_visible_definition`.
+    `on_read` is called with the number of records read so far and the total, so that a long query without matches is
+    not mistaken for a stall. The constructor raises DatabaseImporting if the database was being imported.
     """
 
     def __init__(self, database: PointDatabase, on_read: Callable[[int, int], None] = lambda *_: None) -> None:
@@ -89,11 +89,11 @@ class PointView(DatabaseView):
         self.schema = Schema(build_visible_definition(database), has_index_entries=False)
 
     def list_pages(self) -> list[PageSummary]:
-        """Return the pages that have visible records, in the order of their record ids."""
+        """Return the pages that contain visible records, ordered by record id."""
         return [page for page in self._database.list_pages() if page.cluster in self.schema.clusters]
 
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[RawRecord]]:
-        """Yield the records of pages. `PointDatabase.read_pages` has the details."""
+        """Yield the records in the given pages, and report progress. See `PointDatabase.read_pages`."""
         pages = list(pages)
         done = 0
         total = sum(page.records for page in pages)
@@ -105,7 +105,7 @@ class PointView(DatabaseView):
     # --- DatabaseView
 
     def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[RawRecord]]:
-        """Yield the records of some record clusters. It reads ahead from one into the next."""
+        """Yield the records in the given record clusters, reading ahead across their boundaries."""
         return self.read_pages(page for page in self.list_pages() if page.cluster in cluster_ids)
 
     def scan(
@@ -129,7 +129,9 @@ class PointView(DatabaseView):
         """Return the records that exist at the recovery point, with one read."""
         self._on_read(0, 0)
         ids = [rid for rid in rids if rid.cluster in self.schema.clusters]
-        return list(map(RawRecord.from_proto, self._database.get_records([rid.parts for rid in ids]))) if ids else []
+        if not ids:
+            return []
+        return list(map(RawRecord.from_proto, self._database.get_records([rid.parts for rid in ids])))
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002
         """Raise IndexNotInSnapshot. The planner never chooses an index here."""
@@ -146,7 +148,7 @@ class PointView(DatabaseView):
     # --- DatabaseAccess
 
     def open_view(self) -> contextlib.nullcontext[PointView]:
-        """Provide the only state."""
+        """Return a context manager that yields this view."""
         return contextlib.nullcontext(self)
 
     def write_records(
@@ -165,12 +167,12 @@ class PointView(DatabaseView):
         raise reasons.snapshot_read_only(database=self.schema.name)
 
     def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
-        """Return False, because the state never ends."""
+        """Return False, because this view cannot be lost."""
         return False
 
 
 def _limit_pages(pages: Iterable[PageSummary], limit: int) -> list[PageSummary]:
-    """Return the first pages that have `limit` records together. 0: all pages."""
+    """Return enough leading pages to cover `limit` records, or all pages if `limit` is 0."""
     selected = []
     count = 0
     for page in pages:

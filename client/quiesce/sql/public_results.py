@@ -1,4 +1,7 @@
-"""Converts the engine's rows and results to those that applications get. Only rows that leave the engine pay for it."""
+"""Converts the engine's internal rows and results to the public client types.
+
+The conversion happens last, so that only the rows returned to the application incur its cost.
+"""
 
 from __future__ import annotations
 
@@ -12,26 +15,26 @@ from quiesce.sql.rows import RecordRow, SqlRow
 
 
 def convert_record(row: RecordRow) -> Record:
-    """Return a record in the form in which `get` returns it."""
+    """Convert a row to a `Record`, as the client's `get` would return it."""
     return Record.from_fields(row.rid, row.version, row.kind, row.document)
 
 
 def convert_row(row: SqlRow) -> Row:
-    """Return a row as a dict. The rows inside its columns are converted too."""
+    """Convert a row to the public dict type, including any rows nested in its columns."""
     if isinstance(row, RecordRow):
         return convert_record(row)
     return Row({name: _convert_value(value) for name, value in row.items()})
 
 
 def convert_rows(rows: Generator[SqlRow]) -> Generator[Row]:
-    """Convert the rows of a query one by one. Closing the result ends the query."""
+    """Convert the rows of a query lazily. Closing the returned generator stops the query."""
     with contextlib.closing(rows):
         yield from map(convert_row, rows)
 
 
 def convert_result(result: StatementResult) -> CommandResult:
-    """Return the result of a statement or a script."""
-    # A new record that is also among the rows stays one object, because a commit gives it its final id in place.
+    """Convert the result of a statement or script to a `CommandResult`."""
+    # A new record must be the same object in `records` and `rows`, because a commit assigns its final id in place.
     records: dict[SqlRow, Record] = {row: convert_record(row) for row in result.records if isinstance(row, RecordRow)}
     return CommandResult(
         count=result.count,

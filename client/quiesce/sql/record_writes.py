@@ -1,4 +1,7 @@
-"""The changes that statements compute, and how they become the operations of one write."""
+"""`RecordWrite`, the change that a statement makes to one record, and its conversion to a protocol operation.
+
+Writes use optimistic concurrency control, so this module also defines the conflict errors and the retry backoff.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from quiesce.records.temporary_ids import find_temporary_links, is_allocated_id
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.records_pb2 import Operation, Unlink
 
-# The errors of a write if another writer has changed or deleted one of its records.
+# The errors that a write raises if one of its records was concurrently modified or deleted.
 CONFLICTS = (StaleVersion, UnknownRecord)
 MAX_CONFLICT_RETRIES = 30
 _FIRST_BACKOFF_S = 0.004
@@ -26,23 +29,23 @@ class RecordWrite(NamedTuple):
     rid: RID
     # The version that the record must still have.
     version: int
-    # None: the record is deleted, unless the write has `unlinked`.
+    # None deletes the record, unless `unlinked` is set.
     body: bytes | None
-    # For a new record: the node chooses the record cluster of this class, which is faster.
+    # If set for a new record, the node chooses one of this class's record clusters, which is faster.
     class_name: str | None = None
-    # A vertex or an edge is written like any other record, without changing or checking the rest of the graph.
+    # If set, a vertex or edge is written like any other record, without updating or checking the rest of the graph.
     unsafe: bool = False
-    # If there are any, the write only removes these links from a vertex, whatever its version.
+    # If not empty, the write only removes these links from a vertex, regardless of its version.
     unlinked: tuple[RID, ...] = ()
-    # The fields before the write. With them, a transaction need not read a vertex or an edge again.
+    # The fields before the write, so that a transaction need not read a vertex or edge again.
     read_fields: Document | None = None
-    # For a vertex whose edges may change meanwhile: its other fields, which must be unchanged instead of its version.
-    # If the vertex is deleted, the node deletes its edges.
+    # For a vertex whose edges may change concurrently: its non-edge fields, which are checked instead of its version.
+    # If such a vertex is deleted, the node also deletes its edges.
     expected_body: bytes = b""
 
     @classmethod
     def store(cls, record: RecordRow, document: Document, *, unsafe: bool = False) -> RecordWrite:
-        """Return the write that gives a record this document. Raises InvalidDocument."""
+        """Return a write that replaces a record's content with `document`. Raises InvalidDocument."""
         is_new = record.rid.position < 0
         body = encode_document(document, where="a new record" if is_new else str(record.rid))
         return cls(record.rid, record.version, body, unsafe=unsafe, read_fields=None if is_new else record.document)
@@ -54,14 +57,14 @@ class RecordWrite(NamedTuple):
 
     @classmethod
     def unlink(cls, vertex: RID, links: Sequence[RID]) -> RecordWrite:
-        """Return the write that removes one or more links from a vertex, and the links back from other vertices."""
+        """Return a write that removes one or more links from a vertex, and the reverse links in other vertices."""
         if not links:
             raise AssertionError
         return cls(vertex, 0, None, unlinked=tuple(links))
 
 
 def choose_backoff_s(retry: int) -> float:
-    """Return a random time that grows with `retry`, from 0. Without it, the same writers would collide again."""
+    """Return an exponential backoff for the 0-based `retry`. The jitter keeps writers from colliding again."""
     return random.uniform(0, min(_FIRST_BACKOFF_S * 2 ** min(retry, 10), _MAX_BACKOFF_S))  # noqa: S311  no secret
 
 
@@ -71,23 +74,28 @@ def back_off_after_conflict(retry: int) -> None:
 
 
 def build_operations(writes: Sequence[RecordWrite]) -> list[Operation]:
-    """Return the operations that apply these changes as one write of the cluster.
+    """Convert record writes to the operations of one atomic request.
 
     Raises:
-        UnfitValue: a record links to the temporary id of another write.
+        UnfitValue: a record links to a temporary id that none of these writes creates.
     """
-    linked_rids = set(
-        filter(is_allocated_id, (rid for write in writes for rid in find_temporary_links(write.body or b"")))
-    )
+    temporary_links = (rid for write in writes for rid in find_temporary_links(write.body or b""))
+    linked_rids = set(filter(is_allocated_id, temporary_links))
     if foreign_rids := linked_rids - {write.rid for write in writes}:
         raise UnfitValue(
-            detail=f"{min(foreign_rids)} is a temporary id of another transaction. Use the id that the record has got "
-            "at the commit"
+            detail=f"{min(foreign_rids)} is a temporary id from another transaction. Use the permanent id that was "
+            "assigned when that transaction committed"
         )
     return [_build_operation(write, is_linked=write.rid in linked_rids) for write in writes]
 
 
 def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
+    """Convert a write to an unlink, delete, update or create operation. A negative position marks a new record.
+
+    `is_linked` means that a write in the same request links to this new record, so the node needs its temporary id.
+    `write.unlinked` lists links to remove from a vertex. `write.expected_body` is set for a vertex whose edges may
+    change concurrently: the node checks these non-edge fields instead of the version, and deletes edges itself.
+    """
     rid = write.rid
     if write.unlinked:
         links = [link.to_proto() for link in write.unlinked if link.position >= 0]

@@ -1,4 +1,4 @@
-"""The rows of queries: records, and rows of computed values with the limit of their size."""
+"""The engine's internal row types, for stored records and computed rows, and the size limit on computed values."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from quiesce.sql.times import localize_times
 Value = TypeVar("Value")
 # Maximum size of all values that the expressions compute for one row. A short statement can double a value many times.
 COMPUTED_BYTES = 64 << 20
-# A reference to an item of a collection.
+# The size of one item reference in a collection.
 ITEM_BYTES = 8
-# Levels of collections in a computed value. No record has more.
+# The maximum nesting depth of a computed value. No stored record is nested more deeply.
 _MAX_VALUE_DEPTH = 200
 _CONTAINERS = (list, set, dict)
 _SIZED_TYPES = (str, bytes, *_CONTAINERS)
@@ -28,7 +28,7 @@ CHUNK_BYTES = 1 << 20
 class SqlRow:
     """A row inside the engine. It reads like a dict: `row["name"]`, `row.get("name")`, `"name" in row`, `dict(row)`.
 
-    A record has its id, version and class too. In a row of computed values, these are None.
+    A record also has an id, a version and a class. For a computed row, these are None.
     """
 
     __slots__ = ()
@@ -37,7 +37,7 @@ class SqlRow:
     version: int | None
     # Approximate size in bytes.
     size: int
-    # Inside a query: the values that its LET has computed for this row.
+    # The values of the query's LET variables for this row.
     variables: Mapping[str, Any] | None
 
     @property
@@ -128,7 +128,7 @@ class RecordRow(SqlRow):
         return self.document.class_name
 
     def stream_links(self, name: str) -> Iterator[RID] | None:  # noqa: ARG002
-        """Return the items of a list of links without decoding all of them. None: use `get` for this field."""
+        """Iterate lazily over a list of links. Return None if the field must be read with `get` instead."""
         return None
 
 
@@ -156,15 +156,15 @@ class ComputedRow(SqlRow):
 
     @property
     def class_name(self) -> str | None:
-        """The value of the column `@class`, if it is a text."""
+        """The value of the `@class` column, if it is a string."""
         value = self.columns.get("@class")
         return value if is_string(value) else None
 
 
 def split_into_batches(rows: Iterable[Value], first_rows: int = 0, max_rows: int = CHUNK_ROWS) -> Iterator[list[Value]]:
-    """Yield the items in batches. A batch ends at `max_rows` items or CHUNK_BYTES.
+    """Group items into batches. A batch is full when it reaches `max_rows` items or CHUNK_BYTES.
 
-    With `first_rows`, the batches begin at that size and then double, so that a query with a LIMIT reads little ahead.
+    If `first_rows` is set, batches start at that size and then double, which limits read-ahead for queries with LIMIT.
     """
     batch: list[Value] = []
     size_bytes = 0
@@ -190,13 +190,13 @@ def check_computed_size(size_bytes: int) -> None:
 
 
 class SizeMeter:
-    """Adds up the sizes of the values that the expressions compute for one row, and limits them."""
+    """Tracks and limits the total size of the values that are computed for one row."""
 
     def __init__(self) -> None:
         self.computed_bytes = 0
 
     def count_value(self, value: Value, depth: int = 0) -> Value:
-        """Add the size of a value to that of the current row, and return the value. Shared parts count each time.
+        """Add a value's size to the current row's total, and return the value. Shared parts are counted each time.
 
         Raises:
             StatementTooLarge: the values of the row are too large, or nested too deeply.
@@ -206,10 +206,11 @@ class SizeMeter:
         if isinstance(value, _CONTAINERS):
             if depth > _MAX_VALUE_DEPTH:
                 raise reasons.statement_too_large(
-                    limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="nest it less"
+                    limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="reduce the nesting"
                 )
             self.computed_bytes += ITEM_BYTES * len(value)
-            for item in (*value, *value.values()) if isinstance(value, dict) else value:
+            items = (*value, *value.values()) if isinstance(value, dict) else value
+            for item in items:
                 self.count_value(item, depth + 1)
         else:
             self.computed_bytes += len(value)

@@ -1,4 +1,4 @@
-"""Statements on the schema: their syntax tree, and their translation into schema changes for the cluster.
+"""Schema (DDL) statements: their syntax nodes, and their translation into `SchemaChange` messages for the cluster.
 
 This module does no I/O.
 """
@@ -22,7 +22,7 @@ from quiesce.v1.databases_pb2 import (
     SchemaChange,
 )
 
-# Names and values of attributes, as in MANDATORY TRUE. A value is a word, a number, a text or null.
+# Attribute names and values, as in MANDATORY TRUE. A value is a word, a number, a string or null.
 Attributes: TypeAlias = tuple[tuple[str, str | None], ...]
 
 
@@ -48,7 +48,7 @@ class AlterClass:
 
 @dataclass(frozen=True, slots=True)
 class DropClass:
-    """DROP CLASS. A class of vertices or edges needs UNSAFE, because links to its records would remain."""
+    """DROP CLASS. A vertex or edge class with records requires UNSAFE, because links to them would be left dangling."""
 
     name: str
     if_exists: bool = False
@@ -124,7 +124,7 @@ class IndexedField:
 
 @dataclass(frozen=True, slots=True)
 class CreateIndex:
-    """CREATE INDEX on fields of a class. Without ON, the name of the index gives the field (`class.field`)."""
+    """CREATE INDEX. Without ON, the index name must have the form `class.field`."""
 
     name: str
     type: str
@@ -165,12 +165,12 @@ _CUSTOM_FIELD = re.compile(r"([^=]+)=(.*)", re.DOTALL)
 
 
 def plan_schema_changes(statement: SchemaStatement, schema: Schema) -> list[SchemaChange]:  # noqa: C901  one case for each form
-    """Return the schema changes of a statement. IF EXISTS and IF NOT EXISTS can make the list empty.
+    """Translate a schema statement into schema changes. With IF EXISTS or IF NOT EXISTS, there may be none.
 
     Raises:
-        UnknownClass, UnknownIndex, UnknownRecordCluster, InvalidSchemaChange: the statement names something that does
-            not exist.
-        StatementNotSupported: OrientDB has this change, but Quiesce does not support it.
+        UnknownClass, UnknownIndex, UnknownRecordCluster, InvalidSchemaChange: the statement references something that
+            does not exist.
+        StatementNotSupported: OrientDB supports this change, but Quiesce does not.
         UnfitValue: a value is not valid for its attribute.
     """
     match statement:
@@ -222,11 +222,12 @@ def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]
         return []
     definition = schema.get_class(statement.name)
     if not statement.unsafe:
-        schema.check_no_graph_records(definition.name, "delete them first, or say UNSAFE")
+        schema.check_no_graph_records(definition.name, "delete them first, or add UNSAFE")
     return [SchemaChange(drop_class=definition.name)]
 
 
 def _plan_alter_class(statement: AlterClass, schema: Schema) -> databases_pb2.AlterClass:
+    """Translate ALTER CLASS into a change that carries the whole class definition, with one attribute modified."""
     definition = ClassDefinition()
     definition.CopyFrom(schema.get_class(statement.name))
     value = statement.value
@@ -252,12 +253,13 @@ def _plan_alter_class(statement: AlterClass, schema: Schema) -> databases_pb2.Al
         case "CUSTOM":
             _set_custom_field(definition.custom_fields, value)
         case other:
-            hint = ": records name their class, so each would have to be written again" if other == "NAME" else ""
+            hint = ": each record stores its class name, and would have to be rewritten" if other == "NAME" else ""
             raise StatementNotSupported(what=f"ALTER CLASS {other}", instead=hint)
     return databases_pb2.AlterClass(definition=definition)
 
 
 def _set_super_classes(definition: ClassDefinition, value: str | None, schema: Schema) -> None:
+    """Apply SUPERCLASS: `+Name` adds a superclass, `-Name` removes one, `Name` replaces all, and null removes all."""
     if value is None:
         del definition.super_classes[:]
         return
@@ -268,7 +270,7 @@ def _set_super_classes(definition: ClassDefinition, value: str | None, schema: S
     elif value[0] == "-":
         if name not in definition.super_classes:
             raise InvalidSchemaChange(
-                database=schema.name, detail=f"`{name}` is not a super-class of class `{definition.name}`"
+                database=schema.name, detail=f"`{name}` is not a superclass of class `{definition.name}`"
             )
         definition.super_classes.remove(name)
     else:
@@ -278,7 +280,7 @@ def _set_super_classes(definition: ClassDefinition, value: str | None, schema: S
 
 def _remove_cluster(definition: ClassDefinition, cluster: RecordCluster) -> None:
     if cluster.id not in definition.cluster_ids:
-        raise UnfitValue(detail=f"cluster `{cluster.name}` does not belong to class `{definition.name}`")
+        raise UnfitValue(detail=f"record cluster `{cluster.name}` does not belong to class `{definition.name}`")
     definition.cluster_ids.remove(cluster.id)
     if definition.default_cluster_id == cluster.id:
         definition.ClearField("default_cluster_id")
@@ -329,6 +331,7 @@ def _get_declared_property(class_name: str, name: str, schema: Schema) -> tuple[
 
 
 def _set_property_attribute(declared: PropertyDefinition, attribute: str, value: str | None, schema: Schema) -> None:  # noqa: C901
+    """Set one attribute, such as MANDATORY or MIN, on a property definition. None clears an optional attribute."""
     match attribute:
         case "MANDATORY":
             declared.mandatory = _parse_boolean(value)
@@ -358,7 +361,7 @@ def _set_property_attribute(declared: PropertyDefinition, attribute: str, value:
         case "CUSTOM":
             _set_custom_field(declared.custom_fields, value)
         case other:
-            hint = ": records name their fields, so each would have to be written again" if other == "NAME" else ""
+            hint = ": each record stores its field names, and would have to be rewritten" if other == "NAME" else ""
             raise StatementNotSupported(what=f"ALTER PROPERTY {other}", instead=hint)
 
 
@@ -366,6 +369,7 @@ def _plan_drop_property(statement: DropProperty, schema: Schema) -> list[SchemaC
     definition = schema.get_class(statement.class_name)
     if statement.if_exists and not any(existing.name == statement.name for existing in definition.properties):
         return []
+    # This raises an error if the property does not exist.
     _get_declared_property(statement.class_name, statement.name, schema)
     changes = []
     if statement.force:
@@ -390,20 +394,23 @@ def _plan_alter_cluster(statement: AlterCluster, schema: Schema) -> SchemaChange
 
 
 def _plan_create_index(statement: CreateIndex, schema: Schema) -> list[SchemaChange]:
+    """Translate CREATE INDEX into a schema change, or into none if IF NOT EXISTS finds an existing index."""
     if statement.if_not_exists and schema.indexes.get(statement.name):
         return []
     if statement.type not in _INDEX_TYPES:
         raise StatementNotSupported(what=f"An index of type {statement.type}", instead="")
+
     class_name = statement.class_name
     fields = statement.fields
     if class_name is None:
-        # The name of the index gives the class and the field, as in CREATE INDEX City.name UNIQUE.
+        # Without ON, the index name specifies the class and the field, as in CREATE INDEX City.name UNIQUE.
         class_name, dot, field_name = statement.name.rpartition(".")
         if not dot:
             raise StatementNotSupported(
-                what="An index without a class", instead=": name it class.field, or say ON class (field)"
+                what="An index without a class", instead=": name the index `class.field`, or add `ON class (field)`"
             )
         fields = (IndexedField(field_name),)
+
     definition = schema.get_class(class_name)
     index = IndexDefinition(
         name=statement.name,
@@ -426,7 +433,7 @@ def _plan_create_index(statement: CreateIndex, schema: Schema) -> list[SchemaCha
 def _parse_boolean(value: str | None) -> bool:
     boolean = {"true": True, "false": False}.get(to_lower_case(value or ""))
     if boolean is None:
-        raise UnfitValue(detail=f"`{value}` is neither true nor false")
+        raise UnfitValue(detail=f"`{value}` is not a boolean; use true or false")
     return boolean
 
 

@@ -1,4 +1,9 @@
-"""Runs statements one after the other, with variables and transactions: a script, the console, a program's block."""
+"""Runs a sequence of statements that share variables and transactions.
+
+`ScriptSession` holds that state for a script, for the console, or for a transaction block in an application. A
+transaction stages its writes in the client until COMMIT. The session records the transaction's statements, so that
+it can *replay* them on a new view after a conflict (COMMIT RETRY) or, in a script, after a node failure.
+"""
 
 from __future__ import annotations
 
@@ -86,51 +91,57 @@ _CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
 
 
 def check_script(statements: Iterable[ScriptStep]) -> None:
-    """Check what can be known before a script runs.
+    """Validate a script without accessing the database, so that these errors occur before anything is changed.
 
     Raises:
-        InvalidTransaction: a transaction is not closed, or contains a statement that it cannot contain; a statement
-            follows RETURN; or a variable has no LET.
-        StatementNotSupported, UnfitValue: a function or method is unknown, or does not take its arguments.
+        InvalidTransaction: a transaction is left open or contains a forbidden statement, a statement follows RETURN,
+            or a variable is undefined.
+        StatementNotSupported, UnfitValue: a function or method is unknown, or has the wrong number of arguments.
     """
     defined_names: set[str] = set()
-    in_transaction = has_returned = False
+    in_transaction = False
+    has_returned = False
     for statement in statements:
         if has_returned:
             raise reasons.invalid_transaction(detail="RETURN ends the script, so it must be the last statement")
         _check_statement(statement, in_transaction=in_transaction, defined_names=defined_names)
         check_calls(statement)
-        if isinstance(statement, Let):
-            defined_names.add(statement.name)
-        has_returned = isinstance(statement, Return)
-        in_transaction = isinstance(statement, Begin) or (
-            in_transaction and not isinstance(statement, Commit | Rollback)
-        )
+        match statement:
+            case Let(name):
+                defined_names.add(name)
+            case Return():
+                has_returned = True
+            case Begin():
+                in_transaction = True
+            case Commit() | Rollback():
+                in_transaction = False
     if in_transaction:
         raise reasons.invalid_transaction(
-            detail="BEGIN has no COMMIT or ROLLBACK. A transaction must end in its script"
+            detail="BEGIN has no matching COMMIT or ROLLBACK. Add one before the end of the script"
         )
 
 
 def _check_statement(statement: ScriptStep, *, in_transaction: bool, defined_names: Container[str]) -> None:
     if unknown_names := [name for name in find_variable_names(statement) if name not in defined_names]:
-        raise reasons.invalid_transaction(detail=f"the variable {min(unknown_names)} has no LET before its use")
+        raise reasons.invalid_transaction(
+            detail=f"variable {min(unknown_names)} is not defined. Define it with LET first"
+        )
     match statement:
         case Begin() if in_transaction:
             raise reasons.invalid_transaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
         case Commit() | Rollback() if not in_transaction:
-            raise reasons.invalid_transaction(detail="no transaction is open. BEGIN opens one")
+            raise reasons.invalid_transaction(detail="no transaction is open. Start one with BEGIN")
         case Let(name) if name in BUILTIN_VARIABLES:
-            raise reasons.invalid_transaction(detail=f"{name} belongs to SELECT or TRAVERSE. Choose another name")
+            raise reasons.invalid_transaction(detail=f"{name} is a built-in variable. Choose a different name")
     if in_transaction and isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
 
 
 def run_script(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> StatementResult:
-    """Run a script that has passed `check_script`. Return its changes together, and the rows of its last statement.
+    """Run a script that passed `check_script`. Return its combined changes, and the rows of its last statement.
 
     Raises:
-        FailedAfterChange, PartlyApplied: a statement failed, and earlier changes outside its transaction stay.
+        FailedAfterChange, PartlyApplied: a statement failed, and changes that were already committed remain.
         QuiesceError: a statement failed, and nothing was changed.
     """
     result = _run_steps(database, steps)
@@ -140,31 +151,33 @@ def run_script(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Stateme
 
 
 def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> StatementResult:
-    """Run a script as `run_script` does, but apply all of its changes, or none. Its own transactions become one.
+    """Run a script like `run_script`, but atomically. Any transactions within the script are merged into one.
 
     Raises:
-        InvalidTransaction: the script changes the schema, or rolls back a part of its changes.
+        InvalidTransaction: the script changes the schema, or rolls back only some of its changes.
     """
-    ends = [index for index, step in enumerate(steps) if isinstance(step, Commit | Rollback)]
-    if (
-        len(ends) == 1
+    end_positions = [index for index, step in enumerate(steps) if isinstance(step, Commit | Rollback)]
+    is_single_transaction = (
+        len(end_positions) == 1
         and isinstance(steps[0], Begin)
-        and all(isinstance(step, Select | Return) for step in steps[ends[0] + 1 :])
-    ):
+        and all(isinstance(step, Select | Return) for step in steps[end_positions[0] + 1 :])
+    )
+    if is_single_transaction:
         return run_script(database, steps)
+
     if any(isinstance(step, Rollback) for step in steps):
-        raise reasons.invalid_transaction(detail="ROLLBACK cannot discard a part of a transaction")
+        raise reasons.invalid_transaction(detail="ROLLBACK cannot discard only part of a transaction")
     if any(isinstance(step, SchemaStatement) for step in steps):
         raise build_schema_statement_error()
     retries = max((step.retries for step in steps if isinstance(step, Commit)), default=0)
-    return _run_steps(
-        database, [Begin(), *(step for step in steps if not isinstance(step, Begin | Commit)), Commit(retries)]
-    )
+    body = [step for step in steps if not isinstance(step, Begin | Commit)]
+    return _run_steps(database, [Begin(), *body, Commit(retries)])
 
 
 def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> StatementResult:
+    """Run the steps in a new session. Return the totals of all committed changes, and the rows of the last step."""
     if any(isinstance(step, ConsoleStatement) for step in steps):
-        raise StatementNotSupported(what="A command of the console in this script", instead=": use `quiesce console`")
+        raise StatementNotSupported(what="A console command in this script", instead=": run it with `quiesce console`")
     committed: list[StatementResult] = []
     result = StatementResult()
     with contextlib.closing(ScriptSession(database, interactive=False)) as session:
@@ -184,13 +197,14 @@ def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Stateme
 
 
 class VariableStore:
-    """Variables by their names. Together they have the memory limits of one query."""
+    """A script's variables, by name. Together they are subject to the memory limits of a single query."""
 
     def __init__(self, variables: Mapping[str, Variable]) -> None:
         self.by_name: dict[str, Variable] = {}
-        # The rows and the bytes of each variable when it was stored, and their sums.
+        # The row count and byte size of each variable at the time it was stored.
         self._sizes: dict[str, tuple[int, int]] = {}
-        self._row_count = self._size_bytes = 0
+        self._row_count = 0
+        self._size_bytes = 0
         for name, variable in variables.items():
             self.store(name, variable)
 
@@ -210,7 +224,7 @@ class VariableStore:
 
 @dataclass(slots=True)
 class _OpenTransaction:
-    """A transaction, and what is needed to run it again."""
+    """An open transaction, and the state needed to replay it."""
 
     staged: StagedTransaction
     variables_at_begin: dict[str, Variable]
@@ -218,7 +232,7 @@ class _OpenTransaction:
     count: int = 0
     created: list[SqlRow] = field(default_factory=list)
     last_rows: Sequence[SqlRow] = ()
-    # The error with which the view has ended.
+    # The error that was raised when the transaction's view was lost.
     view_error: QuiesceError | None = None
 
 
@@ -226,9 +240,9 @@ class ScriptSession:
     """The variables and the open transaction of a sequence of statements. The caller must close it.
 
     Args:
-        database: the database of the statements.
-        interactive: a person or a program sees the result of each statement, and decides on the next one. Then a
-            transaction ends with its view. Otherwise it runs again on a new view.
+        database: the database to run the statements against.
+        interactive: whether a user or program sees each result before choosing the next statement. If so, losing the
+            view aborts the transaction. Otherwise the transaction is replayed on a new view.
     """
 
     def __init__(self, database: DatabaseAccess, *, interactive: bool = True) -> None:
@@ -236,7 +250,7 @@ class ScriptSession:
         self._interactive = interactive
         self._variables = VariableStore({})
         self._transaction: _OpenTransaction | None = None
-        # The ids of the records that the last commit has created, by their temporary ids.
+        # Maps the temporary ids of the records created by the last commit to their permanent ids.
         self.final_ids: dict[RID, RID] = {}
 
     @property
@@ -246,7 +260,7 @@ class ScriptSession:
 
     @property
     def has_state(self) -> bool:
-        """Whether a variable or an open transaction keeps results of earlier statements."""
+        """Whether the session has variables or an open transaction."""
         return self.in_transaction or bool(self._variables.by_name)
 
     def close(self) -> None:
@@ -259,11 +273,12 @@ class ScriptSession:
     def execute(self, step: ScriptStep) -> StatementResult:
         """Run a statement. If it fails inside a transaction, it has no effect, and the transaction stays open.
 
-        COMMIT ends the transaction, also if it fails. It returns all changes, and the rows of the statement before it.
+        COMMIT closes the transaction even if it fails. Its result contains all of the transaction's changes, and the
+        rows of the preceding statement.
 
         Raises:
-            InvalidTransaction: the statement cannot run inside a transaction, or outside; or a variable has no LET.
-            TransactionAborted: the view of the transaction has ended.
+            InvalidTransaction: the statement is not allowed in this transaction state, or a variable is undefined.
+            TransactionAborted: the transaction's view was lost.
         """
         _check_statement(step, in_transaction=self.in_transaction, defined_names=self._variables.by_name)
         match step:
@@ -292,14 +307,14 @@ class ScriptSession:
 
     @property
     def claims_keys(self) -> bool:
-        """Whether the open transaction relies on a free key, so that DuplicateKey may mean that it has lost a race."""
+        """Whether the open transaction assumes that a unique key is unused, so that DuplicateKey may be a lost race."""
         transaction = self._get_transaction()
         return any(map(_is_upsert, transaction.steps)) or any(
             operation.expect.HasField("free_key") for operation in transaction.staged.expectations
         )
 
     def read_records(self, rids: Sequence[RID]) -> list[RawRecord]:
-        """Return the records that exist in the open transaction."""
+        """Read records as the open transaction sees them, skipping missing ones."""
 
         def read(transaction: _OpenTransaction) -> list[RawRecord]:
             with transaction.staged.open_view() as view:
@@ -315,23 +330,30 @@ class ScriptSession:
             with staged.savepoint():
                 with staged.open_view() as view:
                     plan = OperationPlan(view, operations)
-                staged.write_records(plan.writes, 0)
-                # A key may belong to a vertex that these operations have just created.
+                staged.write_records(plan.writes, statement_id=0)
+                # Resolve edge endpoints afterwards, because a key may refer to a vertex that was just created.
                 with staged.open_view() as view:
                     keyed_edges = plan.resolve_keyed_edges(view)
-                staged.write_records(keyed_edges, 0, expectations=plan.expectations)
+                staged.write_records(keyed_edges, statement_id=0, expectations=plan.expectations)
             return plan.results
 
         return self._run_in_transaction(stage)
 
     def _run_in_transaction(self, action: Callable[[_OpenTransaction], Result], *, replay: bool = False) -> Result:
-        """Call `action` with the open transaction. With `replay`, first run its steps again on a new view."""
-        for _ in range(1 if self._interactive else MAX_ATTEMPTS):
+        """Call `action` with the open transaction. If `replay` is set, first rerun its statements on a new view.
+
+        If the view is lost, a non-interactive session replays the transaction and tries again. TransactionAborted is
+        raised when the attempts run out, or immediately in an interactive session.
+        """
+        attempts = 1 if self._interactive else MAX_ATTEMPTS
+        for _ in range(attempts):
             transaction = self._get_transaction()
             if transaction.view_error is not None and self._interactive:
                 break
             try:
-                return action(self._replay(transaction) if replay or transaction.view_error else transaction)
+                if replay or transaction.view_error:
+                    transaction = self._replay(transaction)
+                return action(transaction)
             except QuiesceError as error:
                 if not self._database.is_view_lost(error):
                     raise
@@ -366,41 +388,48 @@ class ScriptSession:
         return result
 
     def _commit(self, retries: int) -> StatementResult:
+        """Commit the open transaction. After a conflict, replay it and try again, at most `retries` times."""
         key_conflicts = KeyConflicts()
         for retry in range(retries):
             try:
                 return self._run_in_transaction(self._commit_once, replay=retry > 0)
             except (*CONFLICTS, DuplicateKey) as error:
                 steps = self._get_transaction().steps
-                if isinstance(error, DuplicateKey) and not (self.claims_keys and key_conflicts.note_race(error)):
+                if isinstance(error, DuplicateKey) and not (
+                    self.claims_keys and key_conflicts.register_conflict(error)
+                ):
                     raise
-                # A new run gives the new records other temporary ids.
-                if any(map(_names_temporary_id, steps)):
+                # A replay assigns different temporary ids, which would break statements that use the old ones.
+                if any(map(_uses_temporary_id, steps)):
                     raise
             back_off_after_conflict(retry)
         return self._run_in_transaction(self._commit_once, replay=retries > 0)
 
     def _commit_once(self, transaction: _OpenTransaction) -> StatementResult:
+        """Commit the staged writes, then update variables and result rows with their final ids and versions."""
         staged = transaction.staged
         if self._interactive:
-            # A transaction that was left open must not commit at any later time.
+            # Do not let an abandoned transaction commit after its view has expired.
             staged.check_view_open()
         statement_id = generate_statement_id()
         has_written = staged.commit(statement_id)
+
         self.final_ids = staged.final_ids
         variables = self._variables.by_name
         variables.update({name: self._refresh_variable(variable) for name, variable in variables.items()})
-        # The caller has these rows already, so they change in place.
+        # Update these rows in place, because the caller already holds references to them.
         for row, final in zip(transaction.created, staged.refresh_value(transaction.created), strict=True):
             if isinstance(row, RecordRow):
                 row.rid = final.rid
                 row.version = final.version
                 row.document = final.document
+
+        # A record that still has a temporary id was deleted again before the commit.
         created = [row for row in transaction.created if row.rid and not is_allocated_id(row.rid)]
         rows = staged.refresh_value(list(transaction.last_rows))
         return StatementResult(
-            transaction.count,
-            created,
+            count=transaction.count,
+            records=created,
             batches=int(has_written),
             rows=rows,
             statement_ids=(statement_id,) if has_written else (),
@@ -409,20 +438,27 @@ class ScriptSession:
     # --- statements
 
     def _run_step(self, step: ScriptStep) -> StatementResult:
+        """Run any statement except BEGIN, COMMIT and ROLLBACK.
+
+        Writes are staged if a transaction is open, and committed immediately otherwise.
+        """
         database = self._database if self._transaction is None else self._transaction.staged
-        match statement := step(database) if callable(step) else step:
+        statement = step(database) if callable(step) else step
+        match statement:
             case Let(name, source):
                 variable, result = self._evaluate_source(source)
                 with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
                     self._variables.store(name, variable)
                 return replace(result, rows=())
             case Return(source):
-                return StatementResult(rows=self._to_rows(self._evaluate_source(source or Literal(None))[0]))
+                variable, _ = self._evaluate_source(source or Literal(None))
+                return StatementResult(rows=self._to_rows(variable))
             case Explain(select):
                 with database.open_view() as view:
                     return StatementResult(rows=[build_plan_row(self._bind_variables(select), view.schema)])
             case Select():
                 return StatementResult(rows=self._collect_rows(statement))
+
         statement = self._bind_variables(statement)
         if self._transaction is None:
             result = run_command(database, statement)
@@ -441,7 +477,7 @@ class ScriptSession:
     # --- variables
 
     def _evaluate_source(self, source: Any) -> tuple[Variable, StatementResult]:
-        """Run the right side of LET or RETURN. Return its value, and its changes."""
+        """Evaluate the operand of LET or RETURN. Return its value, and the result of any statement that it ran."""
         match source:
             case Field(name) if name in self._variables.by_name:
                 return self._refresh_variable(self._variables.by_name[name]), StatementResult()
@@ -454,14 +490,14 @@ class ScriptSession:
         return Variable(value=row["value"]), StatementResult()
 
     def _to_rows(self, variable: Variable) -> Sequence[SqlRow]:
-        """Return the rows of RETURN. As in OrientDB, a link gives its record, and a document gives its fields."""
+        """Convert a RETURN value to rows. As in OrientDB, a link yields its record, and a document its fields."""
         if variable.rows is not None:
             return variable.rows
         if isinstance(variable.value, Document):
             return [ComputedRow(dict(variable.value))]
         if not isinstance(variable.value, RID):
             return [ComputedRow({"value": variable.value})]
-        # After the commit, the database may already have the changes of other clients.
+        # Prefer a copy held in a variable, because other clients may have changed the record since the commit.
         rows = (row for stored in reversed(self._variables.by_name.values()) for row in stored.rows or ())
         row = next((row for row in rows if row.rid == variable.value), None)
         return self._collect_rows(Select(target=RecordTarget((variable.value,)))) if row is None else [row]
@@ -470,7 +506,7 @@ class ScriptSession:
         variables = self._variables.by_name
         if not variables:
             return statement
-        # A LET inside the statement must not hide a variable of the script, so binding refuses these names.
+        # A LET clause must not shadow a script variable. Include its names, so that `bind_variables` rejects them.
         own_names = {node.name for node in walk_syntax_tree(statement) if isinstance(node, QueryVariable)}
         names = (find_variable_names(statement) | own_names) & variables.keys()
         if not names:
@@ -481,25 +517,26 @@ class ScriptSession:
         if self._transaction is None:
             return variable
         refresh = self._transaction.staged.refresh_value
-        return Variable(None if variable.rows is None else refresh(list(variable.rows)), refresh(variable.value))
+        rows = None if variable.rows is None else refresh(list(variable.rows))
+        return Variable(rows, refresh(variable.value))
 
 
 def _is_upsert(step: ScriptStep) -> bool:
     return any(isinstance(node, Update) and node.upsert for node in walk_syntax_tree(step))
 
 
-def _names_temporary_id(step: ScriptStep) -> bool:
+def _uses_temporary_id(step: ScriptStep) -> bool:
     nodes = list(walk_syntax_tree(step))
     rids = [rid for node in nodes if isinstance(node, RecordTarget) for rid in node.ids]
     rids += [node.value for node in nodes if isinstance(node, Literal) and isinstance(node.value, RID)]
     return any(map(is_allocated_id, rids))
 
 
-# --- the rows that OrientDB answers
+# --- result rows in OrientDB's format
 
 
 def build_plan_row(select: Select, schema: Schema) -> SqlRow:
-    """Return the row of EXPLAIN."""
+    """Return the result row of EXPLAIN."""
     lines = explain_plan(plan_query(select, schema), schema, sort_rows=MAX_SORT_ROWS)
     if not schema.has_index_entries:
         lines.append("(A snapshot has no indexes. Only conditions on @rid avoid a scan.)")
@@ -509,7 +546,7 @@ def build_plan_row(select: Select, schema: Schema) -> SqlRow:
 
 
 def build_result_rows(statement: WriteStatement, result: StatementResult) -> list[SqlRow]:
-    """Return the rows that OrientDB answers to a statement that changes something."""
+    """Return the result rows of a write statement, in the form that OrientDB uses."""
     if isinstance(statement, SchemaStatement):
         return [] if result.database is None else [ComputedRow(_describe_schema_operation(statement, result.database))]
     if isinstance(statement, Truncate) and isinstance(statement.target, ClassTarget):

@@ -1,6 +1,6 @@
-"""The syntax tree of queries, of statements on records, and of scripts: expressions, targets and statements.
+"""The immutable syntax tree for queries, record statements and scripts, with helpers to walk and rewrite it.
 
-Statements on the schema are in schema_statements.py, commands of the console in console_statements.py.
+Schema statements are defined in schema_statements.py, and console commands in parsing/console_statements.py.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ class Comparator(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Literal:
-    """A number, a text, true, false, null or a record id, or any value of a parameter."""
+    """A constant: a number, string, boolean, null or record id, or the value of a bound parameter."""
 
     value: Any
-    # The parameter in the text of the statement, such as `:name`.
+    # The placeholder that supplied the value, such as `:name`.
     parameter: str = ""
 
     def __hash__(self) -> int:
-        # A list or a dict has no hash.
+        # The value may be an unhashable list or dict.
         return hash(self.parameter)
 
     def __eq__(self, other: object) -> bool:
-        # Equal subqueries and aggregates are computed once. In Python, 1, 1.0 and true would be equal.
+        # Equal subqueries and aggregates are computed only once, so 1, 1.0 and true must differ, unlike in Python.
         return (
             isinstance(other, Literal)
             and self.parameter == other.parameter
@@ -203,7 +203,7 @@ class Or:
 
 @dataclass(frozen=True, slots=True)
 class Subquery:
-    """`(SELECT ...)`. The rows are computed once, before its statement. With `$parent`, once for each row."""
+    """`(SELECT ...)`. It runs once before its statement, or once per row if it uses `$parent`."""
 
     select: Select
 
@@ -230,7 +230,7 @@ CONDITIONS = (Comparison, Between, IsNull, IsDefined, ContainsWhere, Not, And, O
 
 @dataclass(frozen=True, slots=True)
 class ClassTarget:
-    """The records of a class and its sub-classes."""
+    """The records of a class and its subclasses."""
 
     name: str
 
@@ -265,9 +265,9 @@ class QueryTarget:
 
 @dataclass(frozen=True, slots=True)
 class TraverseTarget:
-    """TRAVERSE: the records of a target, the records that they lead to, and so on. Each record occurs once."""
+    """TRAVERSE: the records of `start`, and all records reachable from them. Each record appears once."""
 
-    # Lead from a record to the next ones. `*` follows all links.
+    # The expressions that yield the links to follow from each record. `*` follows all links.
     steps: tuple[Expression, ...]
     start: Target
     # WHILE: a record is left out, and not followed, if this is false. `$depth` is 0 for the records of `start`.
@@ -277,7 +277,7 @@ class TraverseTarget:
 
 @dataclass(frozen=True, slots=True)
 class ValueTarget:
-    """The records or documents in a part of a variable, such as `$parent.$current.friends`."""
+    """The records or documents at a path within a variable, such as `$parent.$current.friends`."""
 
     value: Expression
 
@@ -319,7 +319,7 @@ class Ordering:
 
 @dataclass(frozen=True, slots=True)
 class QueryVariable:
-    """`$name = expression` in the LET of a query."""
+    """`$name = expression` in a query's LET clause."""
 
     name: str
     expression: Expression
@@ -344,7 +344,7 @@ class Select:
 
 @dataclass(frozen=True, slots=True)
 class Returning:
-    """RETURN of a change: its records before or after the change, or columns of them."""
+    """The RETURN clause of a write: the affected records, or projections of them, before or after the change."""
 
     projections: tuple[Projection, ...] = ()
     before: bool = False
@@ -467,7 +467,7 @@ class CreateEdge:
 
 @dataclass(frozen=True, slots=True)
 class Truncate:
-    """TRUNCATE CLASS, CLUSTER or RECORD. `polymorphic` includes the sub-classes."""
+    """TRUNCATE CLASS, CLUSTER or RECORD. `polymorphic` includes subclasses."""
 
     target: Target
     polymorphic: bool = False
@@ -489,7 +489,7 @@ class Explain:
     select: Select
 
 
-# --- statements that only scripts have
+# --- script-only statements
 
 
 @dataclass(frozen=True, slots=True)
@@ -527,7 +527,7 @@ class Return:
 ControlStatement: TypeAlias = Begin | Commit | Rollback | Let | Return
 
 
-# The variables that need no LET: the depth in TRAVERSE, the row of a query, and the query around a subquery.
+# The built-in variables: the TRAVERSE depth, the current row, and a subquery's outer query.
 DEPTH = "$depth"
 CURRENT = "$current"
 PARENT = "$parent"
@@ -559,9 +559,9 @@ def walk_expression(expression: Expression) -> Iterator[Expression]:
 
 
 def find_subqueries(node: Any) -> list[Select]:
-    """Return the subqueries of expressions, without duplicates.
+    """Return the distinct subqueries in the given expressions.
 
-    Subqueries of subqueries and targets are not included.
+    Nested subqueries, and queries that serve as a FROM target, are not included.
     """
     selects: dict[Select, None] = {}
 
@@ -580,25 +580,20 @@ def find_subqueries(node: Any) -> list[Select]:
 def replace_subexpressions(
     expression: Expression, find_replacement: Callable[[Expression], Expression | None]
 ) -> Expression:
-    """Return an expression with some parts replaced.
+    """Rewrite an expression from the top down. Subqueries are not entered.
 
-    `find_replacement` returns the replacement of a part, or None to search within that part.
+    `find_replacement` returns the replacement for a node, or None to descend into the node's children.
     """
     replacement = find_replacement(expression)
     if replacement is not None:
         return replacement
     if isinstance(expression, Subquery):
         return expression
-    return cast(
-        "Expression",
-        replace(
-            expression,
-            **{
-                node_field.name: _replace_in_field(getattr(expression, node_field.name), find_replacement)
-                for node_field in fields(expression)
-            },
-        ),
-    )
+    children = {
+        node_field.name: _replace_in_field(getattr(expression, node_field.name), find_replacement)
+        for node_field in fields(expression)
+    }
+    return cast("Expression", replace(expression, **children))
 
 
 def _replace_in_field(value: Any, find_replacement: Callable[[Expression], Expression | None]) -> Any:

@@ -1,7 +1,8 @@
-"""A transaction: it reads one view and its own changes, and commits the changes as one write with version checks.
+"""Client-side transactions with snapshot isolation.
 
-The level is snapshot isolation. Until the commit, the changes exist only in this process. See
-docs/decisions/0110-transactions.md.
+A transaction reads one view of the database. Its writes are *staged*: they exist only in this process, and are
+overlaid on the view so that the transaction reads its own writes. The commit sends them as one atomic request with
+version checks. See docs/decisions/0110-transactions.md.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from quiesce.v1.records_pb2 import Operation
 
 
 class _StagedIndex:
-    """The ids of the staged records by their keys in one index."""
+    """An in-memory counterpart of one index, which maps its keys to the ids of staged records."""
 
     def __init__(self, plan: indexing.IndexPlan, cluster_ids: Iterable[int]) -> None:
         self.plan = plan
@@ -46,25 +47,25 @@ class _StagedIndex:
             self.rids_by_key.setdefault(key, set()).add(rid)
 
 
-# The earlier state of each record that was staged after some moment. None: it was not staged then.
+# The previous state of each record that was staged since the log was opened. None if it was not staged before.
 _UndoLog: TypeAlias = dict[RID, StagedRecord | None]
 
 
 class _StagedChanges:
-    """All changes of a transaction. A write or a lookup visits only the records that it concerns.
+    """A transaction's staged records, indexed so that a write or lookup touches only the relevant ones.
 
-    They change in place. A view or a savepoint keeps an earlier state in an undo log.
+    The records are updated in place. Views and savepoints use undo logs to keep an earlier state.
     """
 
     def __init__(self, schema: Schema) -> None:
-        # It counts the new records, and not the deleted ones.
+        # The schema's record counts include the staged inserts and deletes.
         self.schema = schema
         self.size_bytes = 0
-        # The records that the commit sends.
+        # The number of records that the commit will send.
         self.written_count = 0
         self.records: dict[RID, StagedRecord] = {}
         self.rids_by_cluster: defaultdict[int, set[RID]] = defaultdict(set)
-        # Only the indexes that a statement has used, by their names.
+        # Built on first use, and keyed by index name.
         self._indexes: dict[str, _StagedIndex] = {}
         self._undo_logs: dict[object, _UndoLog] = {}
 
@@ -97,12 +98,17 @@ class _StagedChanges:
 
     @contextlib.contextmanager
     def savepoint(self) -> Iterator[None]:
-        totals = (self.schema, self.size_bytes, self.written_count)
+        """Roll back the block's changes if it raises an exception."""
+        schema = self.schema
+        size_bytes = self.size_bytes
+        written_count = self.written_count
         with self.open_undo_log() as undo_log:
             try:
                 yield
             except BaseException:
-                self.schema, self.size_bytes, self.written_count = totals
+                self.schema = schema
+                self.size_bytes = size_bytes
+                self.written_count = written_count
                 for rid, old in undo_log.items():
                     if old is None:
                         self.records.pop(rid, None)
@@ -110,13 +116,13 @@ class _StagedChanges:
                     else:
                         self.records[rid] = old
                 if undo_log:
-                    # Ctrl-C may have interrupted the change of an index. The next lookup builds it again.
+                    # Ctrl-C may have interrupted an index update, so let the next lookup rebuild the indexes.
                     self._indexes.clear()
                 raise
 
 
 class StagedTransaction:
-    """An open transaction. Statements use it in place of the database (`DatabaseAccess`). The caller must close it."""
+    """An open transaction, which statements use as their `DatabaseAccess`. The caller must close it."""
 
     def __init__(self, database: DatabaseAccess) -> None:
         self._database = database
@@ -124,29 +130,29 @@ class StagedTransaction:
         self._view = self._cleanup.enter_context(database.open_view())
         self._changes = _StagedChanges(self._view.schema)
         self.expectations: list[Operation] = []
-        # The id of each new record by its temporary id, after the commit.
+        # After the commit, maps each new record's temporary id to its permanent id.
         self.final_ids: dict[RID, RID] = {}
         self._final_ids_by_text: dict[str, RID] = {}
-        # The version of each record that the commit has sent. None before the commit.
+        # The new version of each record that the commit sent. None before the commit.
         self._final_versions: dict[RID, int] | None = None
 
     def close(self) -> None:
-        """End the view. Changes that were not committed are lost."""
+        """Close the view. Uncommitted changes are discarded."""
         self._cleanup.close()
 
     def savepoint(self) -> contextlib.AbstractContextManager[None]:
-        """Discard the changes of the block if it fails."""
+        """Return a context manager that rolls back the block's changes if it fails."""
         return self._changes.savepoint()
 
     def check_view_open(self) -> None:
-        """Raise the error with which the view has ended, if it has."""
+        """Probe the view with a read, which raises an error if the view was lost."""
         list(self._view.get([RID(0, 0)]))
 
     # --- DatabaseAccess
 
     @contextlib.contextmanager
     def open_view(self) -> Iterator[DatabaseView]:
-        """Provide the view of the transaction, with its changes so far."""
+        """Open a view that includes the changes staged so far."""
         with contextlib.ExitStack() as cleanup:
             yield _OverlayView(self._view, self._changes, cleanup)
 
@@ -158,49 +164,64 @@ class StagedTransaction:
         continues: bool = False,  # noqa: ARG002
         expectations: Sequence[Operation] = (),
     ) -> list[tuple[RID, int]]:
-        """Stage writes until the commit. The records keep their ids and versions.
+        """Stage the writes, all or none, until the commit. Return each record's unchanged id and version.
 
         Raises:
-            BatchTooLarge: the changes of the transaction would not fit into one write.
+            BatchTooLarge: the transaction would exceed the limits of a single write request.
             UnknownRecord, InvalidEdge, EdgeFieldChanged, VertexHasEdges: the writes would break the graph.
         """
         changes = self._changes
-        count_changes: Counter[int] = Counter()
+        count_deltas: Counter[int] = Counter()
         with changes.savepoint():
             for rid, staged in WriteStager(self._view, changes.records).stage_writes(writes).items():
                 previous = changes.records.get(rid)
-                changes.size_bytes += len(staged.base.body) - (len(previous.base.body) if previous else 0)
-                changes.written_count += staged.is_written - bool(previous and previous.is_written)
-                count_changes[rid.cluster] += -1 if staged.deleted else previous is None and rid.position < 0
+                # The new state replaces the previous one in the totals.
+                if previous is not None:
+                    changes.size_bytes -= len(previous.base.body)
+                    if previous.is_written:
+                        changes.written_count -= 1
+                changes.size_bytes += len(staged.base.body)
+                if staged.is_written:
+                    changes.written_count += 1
+
+                is_new = previous is None and rid.position < 0
+                if staged.deleted:
+                    count_deltas[rid.cluster] -= 1
+                elif is_new:
+                    count_deltas[rid.cluster] += 1
                 changes.put(rid, staged)
-            if (count := changes.written_count + len(self.expectations) + len(expectations)) > BATCH_OPERATIONS:
-                raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
+
+            operation_count = changes.written_count + len(self.expectations) + len(expectations)
+            if operation_count > BATCH_OPERATIONS:
+                raise BatchTooLarge(size=operation_count, limit=BATCH_OPERATIONS, unit="records in one transaction")
             if changes.size_bytes > BATCH_BYTES:
                 raise BatchTooLarge(size=changes.size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
-            changes.schema = changes.schema.adjust_record_counts(count_changes)
+            changes.schema = changes.schema.adjust_record_counts(count_deltas)
         self.expectations += expectations
         return [(write.rid, write.version) for write in writes]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:  # noqa: ARG002
-        """Refuse the changes."""
+        """Raise InvalidTransaction, because a transaction cannot change the schema."""
         raise build_schema_statement_error()
 
     def is_view_lost(self, error: QuiesceError) -> bool:
-        """Return whether the view of the transaction has ended with this error."""
+        """Return whether the error means that the transaction's view was lost."""
         return self._database.is_view_lost(error)
 
     # --- the commit
 
     def commit(self, statement_id: int) -> bool:
-        """Write all changes, and return whether there were any.
+        """Send all staged changes as one atomic write, and return whether there were any.
+
+        New records have temporary ids, with negative positions. Afterwards, `final_ids` maps them to permanent ids.
 
         Raises:
-            StaleVersion, UnknownRecord: another client has changed or deleted one of the changed records.
+            StaleVersion, UnknownRecord: another client modified or deleted a record that this transaction changed.
             DatabaseReplaced, DuplicateKey, ConstraintViolated, ...: nothing was changed.
             OutcomeUnknown: all changes may have been applied, or none.
         """
         records = self._changes.records
-        # Records that were created and deleted again never get an id.
+        # A record that was created and then deleted never gets an id. Links to it are replaced with NO_TARGET.
         final_ids = {rid: NO_TARGET for rid, staged in records.items() if staged.deleted and rid.position < 0}
         discarded_ids = {str(rid): NO_TARGET for rid in final_ids}
         writes = []
@@ -210,9 +231,13 @@ class StagedTransaction:
             if staged.is_written and rid not in final_ids:
                 body = None if staged.deleted else replace_temporary_ids(staged.base.body, discarded_ids)
                 writes.append(RecordWrite(rid, staged.base.version, body, unsafe=staged.unsafe))
+
         results: Sequence[tuple[RID, int]] = ()
         if writes or self.expectations:
-            results = self._database.write_records(writes, statement_id, expectations=self.expectations)[: len(writes)]
+            results = self._database.write_records(writes, statement_id, expectations=self.expectations)
+            # Drop the results of the expectations, which come last.
+            results = results[: len(writes)]
+
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
         self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
         self._final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
@@ -223,9 +248,10 @@ class StagedTransaction:
         record = staged.record
         if self._final_versions is None:
             return record
-        # If other clients have changed links too, the real version is higher. A write that expects this one then fails,
-        # as it must, because this body lacks their links.
-        version_after_links = record.version + (record is not staged.base)
+        # If other clients also changed links, the real version is higher. A write that expects this version then
+        # fails, which is correct, because this body is missing their links.
+        has_link_changes = record is not staged.base
+        version_after_links = record.version + 1 if has_link_changes else record.version
         return RawRecord(
             self.final_ids.get(record.rid, record.rid),
             self._final_versions.get(record.rid, version_after_links),
@@ -234,9 +260,9 @@ class StagedTransaction:
         )
 
     def refresh_value(self, value: Any) -> Any:
-        """Return a value with the changes of this transaction, and after the commit with the final ids.
+        """Return a value updated with this transaction's changes and, after the commit, with the permanent ids.
 
-        The argument does not change, because ROLLBACK and RETRY need it. The row of a deleted record keeps its fields.
+        The argument is not modified, because ROLLBACK and RETRY need it. A deleted record's row keeps its fields.
         """
         if isinstance(value, RecordRow):
             staged = self._changes.records.get(value.rid)
@@ -253,14 +279,14 @@ class StagedTransaction:
 
 
 def build_schema_statement_error() -> NotApplied:
-    """Return the error for a statement on the schema inside a transaction."""
+    """Return the error for a schema statement inside a transaction."""
     return reasons.invalid_transaction(
-        detail="a transaction cannot change the schema. Run such statements before the transaction"
+        detail="a transaction cannot change the schema. Run schema statements before you begin the transaction"
     )
 
 
 class _OverlayView(DatabaseView):
-    """A view with the changes that a transaction had when it was opened (`DatabaseView`). `cleanup` ends it."""
+    """A view overlaid with the changes that were staged when it was opened. Exiting `cleanup` closes it."""
 
     def __init__(self, view: DatabaseView, changes: _StagedChanges, cleanup: contextlib.ExitStack) -> None:
         self.schema = changes.schema
@@ -279,6 +305,7 @@ class _OverlayView(DatabaseView):
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[Sequence[ScannedRecord]]:
+        """Scan the underlying view with the staged updates and deletes applied, then yield the new records."""
         if class_name is not None:
             staged_records = self._list_staged(self.schema.list_cluster_ids(class_name))
         else:
@@ -288,10 +315,12 @@ class _OverlayView(DatabaseView):
         ]
         # Temporary ids ascend, so this is the order of creation.
         new_records.sort(key=lambda record: record.rid.position)
-        deleted_count = sum(staged.deleted for staged in staged_records)
-        batches = self._view.scan(class_name=class_name, cluster=cluster, limit=limit and limit + deleted_count)
+        if limit:
+            # Read extra records to make up for those that the transaction deleted.
+            limit += sum(staged.deleted for staged in staged_records)
+        batches = self._view.scan(class_name=class_name, cluster=cluster, limit=limit)
         overlaid = self._overlay_batches(batches, new_records, has_changes=bool(staged_records))
-        # The view runs one scan at a time, so a scan that a failed statement has left would block the next statement.
+        # Always close the scan. A view runs one at a time, so one left open by a failed statement would block the next.
         return self._cleanup.enter_context(contextlib.closing(overlaid))
 
     def _overlay_batches(
@@ -314,9 +343,14 @@ class _OverlayView(DatabaseView):
 
     def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         stored = self._view.fetch_batch([rid for rid in rids if not self._get_staged(rid)])
-        return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
+        staged_records = filter(None, map(self._get_staged, rids))
+        return [*stored, *(staged.record for staged in staged_records if not staged.deleted)]
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
+        """Look up index keys: return the stored matches that are unchanged, plus the staged records that match.
+
+        None means that the caller must read the records another way: a key is invalid, or matches too many records.
+        """
         staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
         plan = staged_index.plan
         try:
@@ -329,8 +363,10 @@ class _OverlayView(DatabaseView):
         stored = self._view.look_up(index, keys)
         if stored is None:
             return None
+
+        # Staged records whose keys are unknown until the commit match every lookup.
         entries.add(ANY_KEY)
-        # The records of the undo log may have had a key when the view was opened.
+        # Records that were staged again since this view was opened may have had a matching key at that time.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for entry in entries for rid in staged_index.rids_by_key.get(entry, ()))
         changed = [
@@ -343,13 +379,21 @@ class _OverlayView(DatabaseView):
     def read_ranges(
         self, index: str, ranges: Sequence[indexing.KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
+        """Yield pages of the index entries in `ranges`, including this transaction's uncommitted (staged) changes.
+
+        The stored entries of staged records are dropped. Staged records that match are not merged into key order:
+        they come first in the first page, with UNORDERED_KEY. If `first_records` is 0, the pages contain only entries.
+        Otherwise they contain the records too, and it is the approximate size of the first page.
+        """
         staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
         plan = staged_index.plan
         bounds = [plan.prefix + bound for key_range in ranges for bound in key_range]
 
         def is_in_ranges(key: bytes) -> bool:
+            # `bounds` alternates between range starts and ends, so an odd position is inside a range.
             return key == ANY_KEY or bisect_right(bounds, key) % 2 == 1
 
+        # Records that were staged again since this view was opened may have had a matching key at that time.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for key, rids in staged_index.rids_by_key.items() if is_in_ranges(key) for rid in rids)
         changed = [
@@ -357,6 +401,7 @@ class _OverlayView(DatabaseView):
             for staged in map(self._get_staged, candidates)
             if staged and any(map(is_in_ranges, staged.compute_index_keys(plan)))
         ]
+
         for page in self._view.read_ranges(index, ranges, descending=descending, first_records=first_records):
             entries = [(UNORDERED_KEY, record.rid) for record in changed]
             entries += [entry for entry in page.entries if not self._get_staged(entry[1])]
@@ -368,8 +413,8 @@ class _OverlayView(DatabaseView):
         class_name = self.schema.get_index(index).class_name
         if self._list_staged(self.schema.list_cluster_ids(class_name)):
             raise StatementNotSupported(
-                what=f"Reading index:{index} in a transaction that has changed its records",
-                instead=f": select from the class {class_name}",
+                what=f"Reading index:{index} after changing its records in the same transaction",
+                instead=f": select from class {class_name} instead",
             )
         entries = self._view.scan_index(index)
         if isinstance(entries, Generator):

@@ -1,4 +1,8 @@
-"""Variables of scripts and queries. Before a statement runs, they are replaced by their values in its syntax tree."""
+"""Binds the variables of scripts and queries.
+
+Before a statement runs, each variable in its syntax tree is replaced by its value, so the planner sees constants.
+`bind_current_row` does the same for `$parent.$current` in a correlated subquery.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +44,13 @@ from quiesce.sql.syntax import (
 )
 
 SyntaxNode = TypeVar("SyntaxNode")
-# In these nodes, a subquery with one row can stand for a single value. A variable passes this on.
+# Within these nodes, a one-row subquery can act as a scalar. So can a variable that holds a subquery's rows.
 _SINGLE_VALUE_PARENTS = (Comparison, Between, Arithmetic, Negative, Assignment, QueryVariable)
 
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """The rows of a statement. If `rows` is None, the value of an expression."""
+    """A variable's content: either a statement's `rows` or, if `rows` is None, an expression's `value`."""
 
     rows: Sequence[SqlRow] | None = None
     value: Any = None
@@ -57,18 +61,19 @@ class Variable:
 
 
 def walk_syntax_tree(node: Any) -> Iterator[Any]:
-    """Yield a statement and all of its parts, also those of its subqueries."""
+    """Yield a syntax node and all of its descendants, including those in subqueries."""
     if type(node) is tuple:
         for item in node:
             yield from walk_syntax_tree(item)
     elif is_dataclass(node):
         yield node
-        for node_field in () if isinstance(node, Literal | RecordTarget) else fields(node):
-            yield from walk_syntax_tree(getattr(node, node_field.name))
+        if not isinstance(node, Literal | RecordTarget):
+            for node_field in fields(node):
+                yield from walk_syntax_tree(getattr(node, node_field.name))
 
 
 def find_variable_names(statement: object) -> set[str]:
-    """Return the variables that a statement uses but does not define, with their `$`."""
+    """Return the names, including the `$`, of the variables that a statement uses but does not define."""
     nodes = list(walk_syntax_tree(statement))
     names = {
         node.name
@@ -82,7 +87,8 @@ def find_variable_names(statement: object) -> set[str]:
 def _count_parents(expression: Expression) -> int:
     """Return 1 for `$parent`, 2 for `$parent.$parent`, and so on. Return 0 for other expressions."""
     if isinstance(expression, MemberAccess) and expression.name in (PARENT, PARENT[1:]):
-        return (count := _count_parents(expression.base)) and count + 1
+        count = _count_parents(expression.base)
+        return count + 1 if count else 0
     return int(expression == Field(PARENT))
 
 
@@ -94,12 +100,12 @@ def _count_parents_of_row(expression: object) -> int:
 
 
 def _map_children(node: Any, convert_child: Callable[[Any], Any]) -> Any:
-    """Return a node of the syntax tree with each child converted."""
+    """Return a copy of a syntax node, with `convert_child` applied to each child."""
     if type(node) is tuple:
         return tuple(map(convert_child, node))
     if not is_dataclass(node) or isinstance(node, type | Literal | RecordTarget):
         return node
-    # No comprehension and no call for a tuple: the deepest statement must stay below Python's limit of recursion.
+    # Avoid a comprehension, and a recursive call for tuples, to keep deep statements within Python's recursion limit.
     children = {}
     for child in fields(node):
         value = getattr(node, child.name)
@@ -108,11 +114,13 @@ def _map_children(node: Any, convert_child: Callable[[Any], Any]) -> Any:
 
 
 def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: object = None) -> SyntaxNode:
-    """Return a syntax tree in which the variables are replaced by their values.
+    """Return a copy of a syntax tree, with each reference to one of the `variables` replaced by its value.
+
+    `parent` is the node that contains `node`. It determines whether a variable's rows can act as a scalar.
 
     Raises:
-        UnfitValue: a variable is a target, and holds neither rows nor record ids.
-        InvalidRequest: a LET inside the statement defines one of the variables again.
+        UnfitValue: a variable is used as a FROM target, but holds neither rows nor record ids.
+        InvalidRequest: a LET clause in the statement redefines one of the variables.
     """
     bound: object
     match node:
@@ -121,22 +129,31 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
         case ClassTarget(name) if name in variables:
             bound = _build_target(name, variables[name])
         case MemberAccess(base, name) if name in variables and (_count_parents(base) or _count_parents_of_row(base)):
+            # `$parent.$name` and `$parent.$current.$name` both refer to `$name`.
             bound = bind_variables(Field(name), variables, parent)
         case MemberAccess(base, name):
             bound = MemberAccess(_bind_member_base(base, variables), name)
         case QueryVariable(name) if name in variables:
-            raise InvalidRequest(detail=f"LET defines {name} again: choose another name")
+            raise InvalidRequest(detail=f"LET defines {name} twice; choose a different name")
         case Projection(expression):
             bound = replace_column(node, bind_variables(expression, variables))
-        case Select() if (separated := _separate_aliases(node, variables))[0] is not node:
-            bound = bind_variables(*separated)
+        case Select():
+            # A `LET $new = $known` clause is removed from the query, and `$new` is bound like any other variable.
+            select, scope = _separate_aliases(node, variables)
+            if select is node:
+                bound = _map_children(node, lambda child: bind_variables(child, variables, node))
+            else:
+                bound = bind_variables(select, scope)
         case _:
             bound = _map_children(node, lambda child: bind_variables(child, variables, node))
     return cast("SyntaxNode", bound)
 
 
 def _separate_aliases(select: Select, variables: Mapping[str, Variable]) -> tuple[Select, Mapping[str, Variable]]:
-    """Move each `LET $new = $known` from a query to the variables. So it keeps records that were deleted since."""
+    """Remove each `LET $new = $known` from a query, and return the query with the variables extended by `$new`.
+
+    The alias then shares the original's rows, including any records that have since been deleted.
+    """
     known = dict(variables)
     lets = []
     for let in select.lets:
@@ -144,11 +161,13 @@ def _separate_aliases(select: Select, variables: Mapping[str, Variable]) -> tupl
             known[let.name] = known[let.expression.name]
         else:
             lets.append(let)
-    return select if len(lets) == len(select.lets) else replace(select, lets=tuple(lets)), known
+    if len(lets) < len(select.lets):
+        select = replace(select, lets=tuple(lets))
+    return select, known
 
 
 def replace_column(column: Projection, expression: Expression) -> Projection:
-    """Return a column with another expression, and the same name."""
+    """Replace a column's expression, keeping its name in the result."""
     name = get_column_name(column)
     replaced = replace(column, expression=expression)
     return replaced if get_column_name(replaced) == name else Projection(expression, name)
@@ -161,39 +180,48 @@ def bind_current_row(
     distances: frozenset[int] = frozenset([1]),
     parent: object = None,
 ) -> SyntaxNode:
-    """Return the SELECT of a subquery in which `$parent.$current` is replaced by a row of the query around it.
+    """Bind a correlated subquery to one outer row, by replacing `$parent.$current` with that row's values.
 
-    `subquery_names` are the variables of the row that hold the rows of a subquery.
-    `distances` are the numbers of `$parent` that lead from `node` to that query.
+    Args:
+        node: the subquery's SELECT or, during the recursion, a part of it.
+        row: the current row of the outer query.
+        subquery_names: the row's LET variables that hold subquery results, which may act as scalars.
+        distances: how many `$parent` hops lead from `node` to the outer query. Each nested subquery adds one.
+        parent: the syntax node that contains `node`.
     """
+    bound: object
     match node:
+        # `$parent.$current.name`: a variable or field of the outer row.
         case MemberAccess(base, name) if _count_parents_of_row(base) in distances:
-            value = Literal((row.variables or {}).get(name, row.get(name)), format_expression(node))
+            row_variables = row.variables or {}
+            value = Literal(row_variables.get(name, row.get(name)), format_expression(node))
             is_subquery = name in subquery_names and isinstance(parent, _SINGLE_VALUE_PARENTS)
-            return cast("SyntaxNode", Subquery(_select_items(value)) if is_subquery else value)
-        case Projection(expression) if subquery_names:
-            expression = bind_current_row(expression, row, subquery_names, distances)
-            return cast("SyntaxNode", replace_column(node, expression))
+            bound = Subquery(_select_items(value)) if is_subquery else value
+        # `$parent.$current`: the outer row itself.
         case MemberAccess() if _count_parents_of_row(node) in distances:
-            return cast("SyntaxNode", Literal(row.rid or Document(row.items()), format_expression(node)))
+            bound = Literal(row.rid or Document(row.items()), format_expression(node))
+        # Binding must not change a column's name.
+        case Projection(expression) if subquery_names:
+            bound = replace_column(node, bind_current_row(expression, row, subquery_names, distances))
+        # `FROM $current` and `FROM $current.name` also mean the outer row, because the subquery has no row yet.
         case ClassTarget(name) if name == CURRENT and 1 in distances:
-            return bind_current_row(cast("SyntaxNode", ValueTarget(Field(name))), row, subquery_names, distances)
+            bound = bind_current_row(ValueTarget(Field(name)), row, subquery_names, distances)
         case ValueTarget(path) if 1 in distances:
-            # In a target, the query has no `$current` of its own yet.
             outer_row = MemberAccess(Field(PARENT), CURRENT)
             path = replace_subexpressions(path, lambda part: outer_row if part == Field(CURRENT) else None)
-            return cast("SyntaxNode", ValueTarget(bind_current_row(path, row, subquery_names, distances)))
-        case Subquery():
-            distances = frozenset(distance + 1 for distance in distances)
-        case QueryTarget():
-            # A query has no row yet while it reads its target, so `$parent` there means the next query too.
-            distances = frozenset(distance + 1 for distance in distances) | (distances & {1})
-    bound = _map_children(node, lambda child: bind_current_row(child, row, subquery_names, distances, node))
+            bound = ValueTarget(bind_current_row(path, row, subquery_names, distances))
+        case _:
+            if isinstance(node, Subquery):
+                distances = frozenset(distance + 1 for distance in distances)
+            elif isinstance(node, QueryTarget):
+                # In `FROM (SELECT …)` the enclosing query has no row yet, so a single `$parent` skips that query.
+                distances = frozenset(distance + 1 for distance in distances) | (distances & {1})
+            bound = _map_children(node, lambda child: bind_current_row(child, row, subquery_names, distances, node))
     return cast("SyntaxNode", bound)
 
 
 def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Expression:
-    """Bind `$a` in `$a.name` or `$a[0].name`. The fields come from its rows: the records may have changed since."""
+    """Bind `$a` in `$a.name` or `$a[0].name` to its saved rows, because the stored records may have changed since."""
     match base:
         case Field(name) if name in variables and (rows := variables[name].rows) is not None:
             return Literal(list(map(_row_to_document, rows)), name)
@@ -203,7 +231,7 @@ def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Ex
 
 
 def drop_unread_fields(rows: Iterator[SqlRow], select: Select) -> Iterator[SqlRow]:
-    """Yield the rows for a variable of a query. Records keep only the fields that the query may read as `$a.name`."""
+    """Shrink the rows of a query variable, by keeping only the record fields that `select` may read as `$a.name`."""
     nodes = list(walk_syntax_tree(select))
     names = {node.name for node in nodes if isinstance(node, MemberAccess)}
     keys = (node.key for node in nodes if isinstance(node, Subscript))
@@ -226,7 +254,7 @@ def _row_to_document(row: SqlRow) -> Document:
 
 def _build_expression(name: str, variable: Variable, *, is_operand: bool) -> Expression:
     if variable.rows is None:
-        # As for a parameter: an index can look up the items of a list.
+        # As for a parameter, use a ListLiteral so that the planner can look up each item in an index.
         is_list = type(variable.value) is list and is_operand
         return ListLiteral(tuple(map(Literal, variable.value))) if is_list else Literal(variable.value, name)
     if is_operand:

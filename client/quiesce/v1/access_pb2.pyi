@@ -26,9 +26,9 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     DESCRIPTOR: _descriptor.EnumDescriptor
     RIGHT_UNSPECIFIED: _Right.ValueType  # 0
     RIGHT_PUBLIC: _Right.ValueType  # 1
-    """Everybody, also without a token."""
+    """Granted to all callers, including unauthenticated ones."""
     RIGHT_CONNECT: _Right.ValueType  # 2
-    """Every user: to find the nodes, and to manage the own password and tokens."""
+    """Granted to all users. Discover the nodes, and manage your own password and tokens."""
     RIGHT_READ: _Right.ValueType  # 3
     """Read records."""
     RIGHT_WRITE: _Right.ValueType  # 4
@@ -38,34 +38,34 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     RIGHT_MONITOR: _Right.ValueType  # 6
     """See backups, snapshots, policies and restore drills, but not the records in them."""
     RIGHT_BACKUP: _Right.ValueType  # 7
-    """Make, verify and pin snapshots, and run restore drills."""
+    """Create, verify and pin snapshots, and run restore drills."""
     RIGHT_RESTORE: _Right.ValueType  # 8
     """Restore a snapshot into new nodes, and recover its data into the running cluster."""
     RIGHT_RETENTION: _Right.ValueType  # 9
     """Delete snapshots that are not protected, and change policies."""
     RIGHT_PURGE: _Right.ValueType  # 10
-    """Remove pins, and delete the last snapshots and files that a running backup may still need."""
+    """Remove pins, delete the last remaining snapshots, and delete files that a running backup may still need."""
     RIGHT_MEMBERS: _Right.ValueType  # 11
     """Add, drain and remove nodes, and choose the leader."""
     RIGHT_USERS: _Right.ValueType  # 12
     """Manage users and their tokens."""
     RIGHT_COORDINATE: _Right.ValueType  # 13
-    """Make and read checkpoints. Only coordinators and nodes have this right, by their certificate."""
+    """Create and read checkpoints. Granted only to coordinators and nodes, based on their certificates."""
     RIGHT_AUDIT: _Right.ValueType  # 14
     """Read the audit log."""
     RIGHT_PROTECTION: _Right.ValueType  # 15
-    """Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
+    """Accept that a known repository was replaced, or that its encryption or locks were weakened."""
     RIGHT_CANCEL: _Right.ValueType  # 16
-    """Cancel jobs. Each job also needs the right that starts it."""
+    """Cancel jobs. The caller also needs the right that is required to start the job."""
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
-    """What a caller may do. Each method names the right that it needs. A method without one is refused for everybody."""
+    """A permission. Each method declares the right that it requires. A method that declares none rejects all callers."""
 
 RIGHT_UNSPECIFIED: Right.ValueType  # 0
 RIGHT_PUBLIC: Right.ValueType  # 1
-"""Everybody, also without a token."""
+"""Granted to all callers, including unauthenticated ones."""
 RIGHT_CONNECT: Right.ValueType  # 2
-"""Every user: to find the nodes, and to manage the own password and tokens."""
+"""Granted to all users. Discover the nodes, and manage your own password and tokens."""
 RIGHT_READ: Right.ValueType  # 3
 """Read records."""
 RIGHT_WRITE: Right.ValueType  # 4
@@ -75,25 +75,25 @@ RIGHT_SCHEMA: Right.ValueType  # 5
 RIGHT_MONITOR: Right.ValueType  # 6
 """See backups, snapshots, policies and restore drills, but not the records in them."""
 RIGHT_BACKUP: Right.ValueType  # 7
-"""Make, verify and pin snapshots, and run restore drills."""
+"""Create, verify and pin snapshots, and run restore drills."""
 RIGHT_RESTORE: Right.ValueType  # 8
 """Restore a snapshot into new nodes, and recover its data into the running cluster."""
 RIGHT_RETENTION: Right.ValueType  # 9
 """Delete snapshots that are not protected, and change policies."""
 RIGHT_PURGE: Right.ValueType  # 10
-"""Remove pins, and delete the last snapshots and files that a running backup may still need."""
+"""Remove pins, delete the last remaining snapshots, and delete files that a running backup may still need."""
 RIGHT_MEMBERS: Right.ValueType  # 11
 """Add, drain and remove nodes, and choose the leader."""
 RIGHT_USERS: Right.ValueType  # 12
 """Manage users and their tokens."""
 RIGHT_COORDINATE: Right.ValueType  # 13
-"""Make and read checkpoints. Only coordinators and nodes have this right, by their certificate."""
+"""Create and read checkpoints. Granted only to coordinators and nodes, based on their certificates."""
 RIGHT_AUDIT: Right.ValueType  # 14
 """Read the audit log."""
 RIGHT_PROTECTION: Right.ValueType  # 15
-"""Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
+"""Accept that a known repository was replaced, or that its encryption or locks were weakened."""
 RIGHT_CANCEL: Right.ValueType  # 16
-"""Cancel jobs. Each job also needs the right that starts it."""
+"""Cancel jobs. The caller also needs the right that is required to start the job."""
 Global___Right: _TypeAlias = Right  # noqa: Y015
 
 class _AuditRule:
@@ -103,28 +103,28 @@ class _AuditRule:
 class _AuditRuleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AuditRule.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     AUDIT_RULE_UNSPECIFIED: _AuditRule.ValueType  # 0
-    """The right of the method decides. Calls that only read, and writes of records, get no entry."""
+    """Derived from the right that the method requires. Read-only calls and record writes are not logged."""
     AUDIT_RULE_NEVER: _AuditRule.ValueType  # 1
     AUDIT_RULE_EACH_CALL: _AuditRule.ValueType  # 2
-    """Each call, when it ends."""
+    """Each call is logged when it completes."""
     AUDIT_RULE_BULK_READ: _AuditRule.ValueType  # 3
-    """The method copies many records. A call gets its entry when it begins, because the caller may leave before the end.
-    A query makes thousands of such calls, so equal ones share an entry.
+    """For methods that return many records. A call is logged when it starts, because the caller may disconnect early.
+    Identical calls share an entry, because one query can make thousands of them.
     """
     AUDIT_RULE_EXPORT: _AuditRule.ValueType  # 4
     """Like a bulk read, but each call gets its own entry."""
 
 class AuditRule(_AuditRule, metaclass=_AuditRuleEnumTypeWrapper):
-    """Which calls of a method get an entry in the audit log. Refused calls are counted in any case."""
+    """Which calls to a method are recorded in the audit log. Denied calls are always counted."""
 
 AUDIT_RULE_UNSPECIFIED: AuditRule.ValueType  # 0
-"""The right of the method decides. Calls that only read, and writes of records, get no entry."""
+"""Derived from the right that the method requires. Read-only calls and record writes are not logged."""
 AUDIT_RULE_NEVER: AuditRule.ValueType  # 1
 AUDIT_RULE_EACH_CALL: AuditRule.ValueType  # 2
-"""Each call, when it ends."""
+"""Each call is logged when it completes."""
 AUDIT_RULE_BULK_READ: AuditRule.ValueType  # 3
-"""The method copies many records. A call gets its entry when it begins, because the caller may leave before the end.
-A query makes thousands of such calls, so equal ones share an entry.
+"""For methods that return many records. A call is logged when it starts, because the caller may disconnect early.
+Identical calls share an entry, because one query can make thousands of them.
 """
 AUDIT_RULE_EXPORT: AuditRule.ValueType  # 4
 """Like a bulk read, but each call gets its own entry."""
@@ -137,29 +137,31 @@ class _StandbyRule:
 class _StandbyRuleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StandbyRule.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     STANDBY_RULE_UNSPECIFIED: _StandbyRule.ValueType  # 0
-    """The right of the method decides. Methods without side effects are allowed, and so are those for the cluster's own
-    nodes and jobs. The replicated log refuses changes of databases. All other methods are refused.
+    """Derived from the right that the method requires. Methods without side effects are allowed, as are methods that
+    manage the cluster's own nodes and jobs. Database changes are rejected by the replicated log. All other methods
+    are rejected.
     """
     STANDBY_RULE_ALLOW: _StandbyRule.ValueType  # 1
     STANDBY_RULE_REFUSE: _StandbyRule.ValueType  # 2
     STANDBY_RULE_USERS: _StandbyRule.ValueType  # 3
-    """Refused, except by a standby that does not get its users from the primary. A log-out is never refused."""
+    """Rejected, except on a standby that does not replicate users from the primary. Logging out is always allowed."""
     STANDBY_RULE_POLICIES: _StandbyRule.ValueType  # 4
-    """Refused, except by a demoted cluster without a successor, whose policy must still archive its last writes."""
+    """Rejected, except by a demoted cluster without a successor, whose policy must still archive its last writes."""
 
 class StandbyRule(_StandbyRule, metaclass=_StandbyRuleEnumTypeWrapper):
-    """Whether a standby or a demoted cluster refuses a method with READ_ONLY_CLUSTER. Dry runs are not refused."""
+    """Whether a standby or a demoted cluster rejects a method with READ_ONLY_CLUSTER. Dry runs are not rejected."""
 
 STANDBY_RULE_UNSPECIFIED: StandbyRule.ValueType  # 0
-"""The right of the method decides. Methods without side effects are allowed, and so are those for the cluster's own
-nodes and jobs. The replicated log refuses changes of databases. All other methods are refused.
+"""Derived from the right that the method requires. Methods without side effects are allowed, as are methods that
+manage the cluster's own nodes and jobs. Database changes are rejected by the replicated log. All other methods
+are rejected.
 """
 STANDBY_RULE_ALLOW: StandbyRule.ValueType  # 1
 STANDBY_RULE_REFUSE: StandbyRule.ValueType  # 2
 STANDBY_RULE_USERS: StandbyRule.ValueType  # 3
-"""Refused, except by a standby that does not get its users from the primary. A log-out is never refused."""
+"""Rejected, except on a standby that does not replicate users from the primary. Logging out is always allowed."""
 STANDBY_RULE_POLICIES: StandbyRule.ValueType  # 4
-"""Refused, except by a demoted cluster without a successor, whose policy must still archive its last writes."""
+"""Rejected, except by a demoted cluster without a successor, whose policy must still archive its last writes."""
 Global___StandbyRule: _TypeAlias = StandbyRule  # noqa: Y015
 
 class _Role:
@@ -174,17 +176,17 @@ class _RoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Role.ValueType],
     ROLE_WRITER: _Role.ValueType  # 2
     """Read and change records."""
     ROLE_DEVELOPER: _Role.ValueType  # 3
-    """Also change databases and classes."""
+    """All writer rights, plus changing databases and classes."""
     ROLE_MONITOR: _Role.ValueType  # 4
     """See backups, snapshots and policies."""
     ROLE_BACKUP: _Role.ValueType  # 5
-    """Also make snapshots. May not delete any."""
+    """All monitor rights, plus creating snapshots. Cannot delete snapshots."""
     ROLE_OPERATOR: _Role.ValueType  # 6
-    """Everything around backups, restores and nodes. May not read records."""
+    """Manage backups, restores and nodes. Cannot read records."""
     ROLE_ADMIN: _Role.ValueType  # 7
     """Everything except RIGHT_PURGE."""
     ROLE_PURGER: _Role.ValueType  # 8
-    """Only RIGHT_PURGE. Give it to a user for as long as it is needed."""
+    """Only RIGHT_PURGE. Grant this role only for as long as it is needed."""
     ROLE_AUDITOR: _Role.ValueType  # 9
     """Only RIGHT_AUDIT."""
 
@@ -197,17 +199,17 @@ ROLE_READER: Role.ValueType  # 1
 ROLE_WRITER: Role.ValueType  # 2
 """Read and change records."""
 ROLE_DEVELOPER: Role.ValueType  # 3
-"""Also change databases and classes."""
+"""All writer rights, plus changing databases and classes."""
 ROLE_MONITOR: Role.ValueType  # 4
 """See backups, snapshots and policies."""
 ROLE_BACKUP: Role.ValueType  # 5
-"""Also make snapshots. May not delete any."""
+"""All monitor rights, plus creating snapshots. Cannot delete snapshots."""
 ROLE_OPERATOR: Role.ValueType  # 6
-"""Everything around backups, restores and nodes. May not read records."""
+"""Manage backups, restores and nodes. Cannot read records."""
 ROLE_ADMIN: Role.ValueType  # 7
 """Everything except RIGHT_PURGE."""
 ROLE_PURGER: Role.ValueType  # 8
-"""Only RIGHT_PURGE. Give it to a user for as long as it is needed."""
+"""Only RIGHT_PURGE. Grant this role only for as long as it is needed."""
 ROLE_AUDITOR: Role.ValueType  # 9
 """Only RIGHT_AUDIT."""
 Global___Role: _TypeAlias = Role  # noqa: Y015
@@ -220,5 +222,7 @@ right: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, 
 """The right that a caller of the method needs."""
 audit_rule: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___AuditRule.ValueType]
 repairs_cluster: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, _builtins.bool]
-"""An operator needs the method to repair a cluster without a majority. So no majority must confirm the token."""
+"""Operators need this method to repair a cluster that has lost its quorum, so the token is validated without a
+quorum.
+"""
 standby_rule: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___StandbyRule.ValueType]

@@ -29,24 +29,26 @@ class _AuditChainEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AuditChain
     AUDIT_CHAIN_CALLS: _AuditChain.ValueType  # 1
     """Calls that change databases, backups, nodes and users."""
     AUDIT_CHAIN_ACCESS: _AuditChain.ValueType  # 2
-    """What applications can cause: log-ins, exports, scans, and refused calls."""
+    """Events that applications can cause: logins, exports, scans and denied calls."""
     AUDIT_CHAIN_OVERFLOW: _AuditChain.ValueType  # 3
-    """The entries of users who have their full share of one of the first two chains."""
+    """Entries from users who have used up their quota in the CALLS or ACCESS chain."""
     AUDIT_CHAIN_ANONYMOUS: _AuditChain.ValueType  # 4
-    """The entries without a user: failed log-ins, and calls without a valid token."""
+    """Entries without a user: failed logins, and calls without a valid token."""
 
 class AuditChain(_AuditChain, metaclass=_AuditChainEnumTypeWrapper):
-    """The log has several chains, so that no caller can push out the entries of others. Each chain has its own limit."""
+    """The audit log consists of several hash chains, each with its own size limit, so that one caller cannot push out
+    other callers' entries.
+    """
 
 AUDIT_CHAIN_UNSPECIFIED: AuditChain.ValueType  # 0
 AUDIT_CHAIN_CALLS: AuditChain.ValueType  # 1
 """Calls that change databases, backups, nodes and users."""
 AUDIT_CHAIN_ACCESS: AuditChain.ValueType  # 2
-"""What applications can cause: log-ins, exports, scans, and refused calls."""
+"""Events that applications can cause: logins, exports, scans and denied calls."""
 AUDIT_CHAIN_OVERFLOW: AuditChain.ValueType  # 3
-"""The entries of users who have their full share of one of the first two chains."""
+"""Entries from users who have used up their quota in the CALLS or ACCESS chain."""
 AUDIT_CHAIN_ANONYMOUS: AuditChain.ValueType  # 4
-"""The entries without a user: failed log-ins, and calls without a valid token."""
+"""Entries without a user: failed logins, and calls without a valid token."""
 Global___AuditChain: _TypeAlias = AuditChain  # noqa: Y015
 
 @_typing.final
@@ -87,27 +89,29 @@ class AuditEntry(_message.Message):
     RECORDED_MS_FIELD_NUMBER: _builtins.int
     chain: Global___AuditChain.ValueType
     number: _builtins.int
-    """Counts the entries of a chain from 1, without gaps."""
+    """The sequence number within the chain. Numbers start at 1, and have no gaps."""
     previous_hash: _builtins.bytes
-    """The SHA-256 of the entry before this one: of its message with the fields in the order of their numbers, and with the
-    keys of `subject` in the order of their bytes. Empty in the first entry.
+    """The SHA-256 hash of the previous entry, serialized with its fields in field number order and the keys of
+    `subject` in byte order. Empty in the first entry.
     """
     time_ms: _builtins.int
-    """When the call ended, by the clock of the daemon. For a read of many records: when it began."""
+    """When the call completed, according to the daemon's clock. For a bulk read, when it started."""
     user: _builtins.str
-    """Empty: unknown, because the call was refused."""
+    """The caller's user name. Empty if the call was denied and the user is unknown."""
     source: _builtins.str
-    """The address of the caller, without its port. `A via B`: the caller B has said that it calls for its client A."""
+    """The caller's address, without the port. `A via B` means that B claimed to be calling on behalf of its client A."""
     daemon: _builtins.str
-    """The daemon that received the call: the name in its certificate."""
+    """The certificate name of the daemon that received the call."""
     call: _builtins.str
-    """Such as `Databases/Drop`. Empty: entries that the daemon could not keep, or refused calls from too many sources."""
+    """The method, such as `Databases/Drop`. Empty if this entry summarizes entries that the daemon had to drop, or
+    denied calls from too many sources.
+    """
     result: _builtins.str
-    """`OK`, or the reason of the error. `STARTED`: a read of many records, whose end is not recorded, or a job whose
-    caller did not wait for its end.
+    """`OK`, the error reason, or `STARTED`. `STARTED` is used for bulk reads, whose completion is not recorded, and for
+    jobs whose caller did not wait for the result.
     """
     count: _builtins.int
-    """More than 1: so many equal refusals, counted for a minute."""
+    """If greater than 1, the number of identical denied calls within a minute that this entry represents."""
     recorded_ms: _builtins.int
     """When the cluster recorded the entry, in log time. It never decreases within a chain."""
     @_builtins.property
@@ -147,9 +151,9 @@ class ListAuditEntriesRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     chain: Global___AuditChain.ValueType
     before: _builtins.int
-    """Only entries with lower numbers. 0: the newest entries."""
+    """Return only entries with a lower number. If 0, return the newest entries."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     def __init__(
         self,
         *,
@@ -173,11 +177,11 @@ class ListAuditEntriesResponse(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditEntry]:
-        """In the order of their numbers."""
+        """Sorted by number."""
 
     @_builtins.property
     def state(self) -> Global___AuditChainState:
-        """Where the chain begins and ends now."""
+        """The current bounds of the chain."""
 
     def __init__(
         self,
@@ -201,7 +205,7 @@ class AuditChainState(_message.Message):
     LAST_NUMBER_FIELD_NUMBER: _builtins.int
     LAST_HASH_FIELD_NUMBER: _builtins.int
     deleted_through: _builtins.int
-    """The oldest entries, up to this number, are deleted."""
+    """Entries up to and including this number have been deleted."""
     last_number: _builtins.int
     """The number and the hash of the newest entry."""
     last_hash: _builtins.bytes

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class AuditStub:
-    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
-    every node. A message to the client has at most 4 MiB, unless the request allows more.
+    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
+    by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -44,12 +44,13 @@ class AuditStub:
 
 
 class AuditServicer:
-    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
-    every node. A message to the client has at most 4 MiB, unless the request allows more.
+    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
+    by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def List(self, request, context):
-        """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none.
+        """Returns one page of a chain, starting with the newest entries. Use `before` to fetch older pages until one is
+        empty.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -72,8 +73,8 @@ def add_AuditServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Audit:
-    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
-    every node. A message to the client has at most 4 MiB, unless the request allows more.
+    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
+    by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

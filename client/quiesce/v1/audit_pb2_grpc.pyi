@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AuditStub:
-    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
-    every node. A message to the client has at most 4 MiB, unless the request allows more.
+    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
+    by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -36,21 +36,25 @@ class AuditStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AuditAsyncStub: ...
     List: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ListAuditEntriesRequest, _audit_pb2.ListAuditEntriesResponse]
-    """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none."""
+    """Returns one page of a chain, starting with the newest entries. Use `before` to fetch older pages until one is
+    empty.
+    """
 
 @_typing.type_check_only
 class AuditAsyncStub(AuditStub):
-    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
-    every node. A message to the client has at most 4 MiB, unless the request allows more.
+    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
+    by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     List: _aio.UnaryUnaryMultiCallable[_audit_pb2.ListAuditEntriesRequest, _audit_pb2.ListAuditEntriesResponse]  # type: ignore[assignment]
-    """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none."""
+    """Returns one page of a chain, starting with the newest entries. Use `before` to fetch older pages until one is
+    empty.
+    """
 
 class AuditServicer(metaclass=_abc_1.ABCMeta):
-    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
-    every node. A message to the client has at most 4 MiB, unless the request allows more.
+    """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
+    by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -59,6 +63,8 @@ class AuditServicer(metaclass=_abc_1.ABCMeta):
         request: _audit_pb2.ListAuditEntriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_audit_pb2.ListAuditEntriesResponse, _abc.Awaitable[_audit_pb2.ListAuditEntriesResponse]]:
-        """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none."""
+        """Returns one page of a chain, starting with the newest entries. Use `before` to fetch older pages until one is
+        empty.
+        """
 
 def add_AuditServicer_to_server(servicer: AuditServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

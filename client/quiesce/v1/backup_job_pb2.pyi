@@ -26,22 +26,22 @@ class _Drain:
 class _DrainEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Drain.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     DRAIN_UNSPECIFIED: _Drain.ValueType  # 0
-    """The same as DRAIN_AUTO."""
+    """Defaults to DRAIN_AUTO."""
     DRAIN_AUTO: _Drain.ValueType  # 1
-    """Drain it if the cluster can spare a replica. Otherwise read a serving replica at low priority."""
+    """Drain the replica if the cluster can spare it. Otherwise, read from a serving replica at low priority."""
     DRAIN_ALWAYS: _Drain.ValueType  # 2
-    """If the cluster cannot spare a replica, the backup fails."""
+    """Always drain the replica. If the cluster cannot spare one, the backup fails."""
     DRAIN_NEVER: _Drain.ValueType  # 3
 
 class Drain(_Drain, metaclass=_DrainEnumTypeWrapper):
-    """Whether to drain the replica for its backup."""
+    """Whether to drain the replica (take it out of client service) while it is backed up."""
 
 DRAIN_UNSPECIFIED: Drain.ValueType  # 0
-"""The same as DRAIN_AUTO."""
+"""Defaults to DRAIN_AUTO."""
 DRAIN_AUTO: Drain.ValueType  # 1
-"""Drain it if the cluster can spare a replica. Otherwise read a serving replica at low priority."""
+"""Drain the replica if the cluster can spare it. Otherwise, read from a serving replica at low priority."""
 DRAIN_ALWAYS: Drain.ValueType  # 2
-"""If the cluster cannot spare a replica, the backup fails."""
+"""Always drain the replica. If the cluster cannot spare one, the backup fails."""
 DRAIN_NEVER: Drain.ValueType  # 3
 Global___Drain: _TypeAlias = Drain  # noqa: Y015
 
@@ -52,33 +52,33 @@ class _Publication:
 class _PublicationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Publication.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     PUBLICATION_UNSPECIFIED: _Publication.ValueType  # 0
-    """It is not, and no write of it can still arrive."""
+    """The manifest was not written, and no write is in flight."""
     PUBLICATION_IN_DOUBT: _Publication.ValueType  # 1
-    """Its write has begun, and the result is not known."""
+    """Writing the manifest has started, but the outcome is unknown."""
     PUBLICATION_DONE: _Publication.ValueType  # 2
 
 class Publication(_Publication, metaclass=_PublicationEnumTypeWrapper):
     """Whether the manifest of a backup is in the repository."""
 
 PUBLICATION_UNSPECIFIED: Publication.ValueType  # 0
-"""It is not, and no write of it can still arrive."""
+"""The manifest was not written, and no write is in flight."""
 PUBLICATION_IN_DOUBT: Publication.ValueType  # 1
-"""Its write has begun, and the result is not known."""
+"""Writing the manifest has started, but the outcome is unknown."""
 PUBLICATION_DONE: Publication.ValueType  # 2
 Global___Publication: _TypeAlias = Publication  # noqa: Y015
 
 @_typing.final
 class BackupReport(_message.Message):
-    """What only the job of a backup has. The job succeeds if its snapshot is published.
+    """The details of a backup job. The job succeeds when its snapshot is published.
 
-    What its steps wait for, in the usual order:
-      check       the repository takes writes
+    The steps in their usual order, each with the condition that it waits for:
+      check       the repository is writable
       choose      a replica can be backed up
-      leadership  another node leads; only if the chosen replica leads and is to be drained
-      acquire     the lease on the replica
+      leadership  another node is the leader; only if the leader is to be drained
+      acquire     the lease on the replica is granted
       drain       the replica reports that it is drained; only if it is to be drained
-      propose     the checkpoint command is in the log: its log position is that of the snapshot
-      checkpoint  the replica has its checkpoint at this log position
+      propose     the checkpoint command is in the log, which determines the snapshot's log position
+      checkpoint  the replica has taken its checkpoint at that log position
       snapshot    the pages are in the repository, and the other replicas are verified
       fence       the lease is renewed once more
       publish     the manifest is in the repository
@@ -107,27 +107,30 @@ class BackupReport(_message.Message):
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
     manual_run: _builtins.bool
-    """An operator has started this run of the policy."""
+    """Whether an operator started this policy run manually."""
     node_id: _builtins.int
-    """The replica that is read. 0: not chosen yet."""
+    """The replica being backed up, or 0 if none has been chosen yet."""
     epoch: _builtins.int
-    """The epoch of the lease on this replica: see `ReplicaLease`. 0: none yet."""
+    """The epoch of the lease on that replica (see `ReplicaLease`), or 0 if there is no lease yet."""
     drained: _builtins.bool
-    """Whether the replica was drained, and why, as text for people."""
+    """Whether the replica was drained. `drain_reason` explains why."""
     drain_reason: _builtins.str
     replicas: _builtins.int
     """Number of voters in the cluster, healthy or not."""
     failed_attempts: _builtins.int
-    """An attempt that a takeover has ended does not count."""
+    """The number of failed attempts, excluding attempts that were interrupted by a coordinator takeover."""
     publication: Global___Publication.ValueType
     reread_reason: _builtins.str
-    """Not empty: the pages did not match the rolling checksums in this way, so the replica read all records again."""
+    """If set, describes a mismatch between pages and rolling checksums, because of which the replica reread all
+    records.
+    """
     data_bytes: _builtins.int
-    """The size of the databases in the snapshot, and the bytes that the repository lacked."""
+    """The size of the databases in the snapshot."""
     uploaded_bytes: _builtins.int
+    """The bytes that were uploaded because the repository did not contain them yet."""
     @_builtins.property
     def request(self) -> Global___CreateBackupRequest:
-        """The request, with the coordinator's defaults. Answers leave out `databases`."""
+        """The request, with the coordinator's defaults filled in. Responses omit `databases`."""
 
     @_builtins.property
     def confirmed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -139,11 +142,11 @@ class BackupReport(_message.Message):
 
     @_builtins.property
     def failed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Nodes on which the job has failed, even if it then succeeded on another node."""
+        """Nodes on which the job failed, even if it later succeeded on another node."""
 
     @_builtins.property
     def clients(self) -> Global___ClientImpact:
-        """The effect on clients. Missing as long as it is not known."""
+        """The impact on client latency. Unset until it has been measured."""
 
     def __init__(
         self,
@@ -188,37 +191,36 @@ class CreateBackupRequest(_message.Message):
     FULL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the main repository."""
+    """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
+    configured there are rejected. If empty, the main repository is used.
+    """
     node_id: _builtins.int
-    """The replica to read. 0: the coordinator chooses."""
+    """The replica to back up. If 0, the coordinator chooses one."""
     lease_ms: _builtins.int
-    """After this time without a sign of life from the coordinator, the drained replica returns to service. 3 s to 24 h.
-    0: the coordinator's default.
+    """The lease duration, from 3 s to 24 h. A drained replica returns to service if the coordinator does not renew the
+    lease within this time. If 0, the coordinator's default is used.
     """
     rate_limit: _builtins.int
-    """Maximum bytes read per second. 0: no limit."""
+    """Maximum bytes read per second, or 0 for no limit."""
     drain: Global___Drain.ValueType
     cluster_id: _builtins.str
-    """The expected cluster. If the coordinator belongs to another one, the request is refused with WRONG_CLUSTER. Empty:
-    no check.
-    """
+    """The expected cluster id. If set, a coordinator of any other cluster rejects the request with WRONG_CLUSTER."""
     create_repository: _builtins.bool
-    """Create the repository even if this cluster has published snapshots there and the directory is now empty. Otherwise
-    such a backup is refused with REPOSITORY_MISSING, because the file system may not be mounted. The new repository
-    gets the locks of the old one. An encrypted one is never created this way. Needs RIGHT_PROTECTION.
+    """Recreate the repository if its directory is empty, although this cluster has stored snapshots there before. By
+    default, such a backup fails with REPOSITORY_MISSING, because the file system may not be mounted. The new
+    repository inherits the old lock settings. Encrypted repositories cannot be created this way. Requires
+    RIGHT_PROTECTION.
     """
     full: _builtins.bool
-    """Read and upload all records, and share no object with other snapshots."""
+    """Read and upload all records, without sharing objects with other snapshots."""
     request_id: _builtins.str
-    """An id that the caller chooses for each backup, at most 100 characters. If the answer is lost, repeat the request
-    with the same id. It then follows the job that the first request started. Without an id, it would start another
-    backup.
-    A different request with a used id is refused with REQUEST_ID_REUSED. The coordinators know the ids of the last
-    1,000 jobs.
+    """An idempotency key of up to 100 characters, chosen by the caller for each backup. If the response is lost, retry
+    with the same id to follow the original job instead of starting another backup. Reusing an id for a different
+    request fails with REQUEST_ID_REUSED. Coordinators keep the ids of the last 1,000 jobs.
     """
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The databases to back up. If empty, all databases."""
 
     def __init__(
         self,
@@ -253,14 +255,16 @@ class ClientImpact(_message.Message):
     TIMELINE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def before(self) -> Global___ClientWait:
-        """Latencies before the replica was drained, and after that."""
+        """Latencies before the replica was drained."""
 
     @_builtins.property
-    def during(self) -> Global___ClientWait: ...
+    def during(self) -> Global___ClientWait:
+        """Latencies after the replica was drained."""
+
     @_builtins.property
     def timeline(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyPoint]:
-        """The latencies over time, for a chart. At most 120 points, so each covers some seconds of a long backup. Only in
-        answers about one job.
+        """Latencies over time, for charts. There are at most 120 points, so in a long backup each covers several seconds.
+        Included only in responses about a single job.
         """
 
     def __init__(
@@ -280,7 +284,7 @@ Global___ClientImpact: _TypeAlias = ClientImpact  # noqa: Y015
 
 @_typing.final
 class LatencyPoint(_message.Message):
-    """The highest p99 latency of a second, since the previous point. 0: there were no calls."""
+    """The highest per-second p99 latency since the previous point, or 0 if there were no calls."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -27,11 +27,11 @@ class PreviewBackupRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
-    """0: the coordinator chooses."""
+    """The replica to back up. If 0, the coordinator chooses one."""
     drain: _backup_job_pb2.Drain.ValueType
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The databases to back up. If empty, all databases."""
 
     def __init__(
         self,
@@ -83,11 +83,11 @@ class BackupCandidate(_message.Message):
     node_id: _builtins.int
     eligible: _builtins.bool
     leads: _builtins.bool
-    """It is the leader. If it is to be drained, another node must become the leader first."""
+    """Whether this replica is the leader. Draining it requires a leadership transfer first."""
     reason: _builtins.str
-    """The reasons for and against this replica, as text for people."""
+    """A human-readable list of reasons for and against using this replica."""
     drained: _builtins.bool
-    """Whether the replica would be drained, and why, as text for people. The same for all candidates."""
+    """Whether the replica would be drained. `drain_reason` explains why. Both are identical for all candidates."""
     drain_reason: _builtins.str
     def __init__(
         self,

@@ -28,10 +28,10 @@ if _version_not_supported:
 
 
 class BackupsStub:
-    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
-    Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
-    `request_id`, and all calls that only read.
+    See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
+    Create calls that have a `request_id`.
     """
 
     def __init__(self, channel):
@@ -53,22 +53,21 @@ class BackupsStub:
 
 
 class BackupsServicer:
-    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
-    Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
-    `request_id`, and all calls that only read.
+    See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
+    Create calls that have a `request_id`.
     """
 
     def Create(self, request, context):
-        """Starts a backup and streams its progress. The job continues if the caller disconnects.
-        The stream is like that of Jobs.Watch.
+        """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Preview(self, request, context):
-        """Returns the replica that a backup would read now, and the reasons. Fails if the backup would be refused.
+        """Returns which replica a backup would use now, and why. Fails if the backup would be rejected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -96,10 +95,10 @@ def add_BackupsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Backups:
-    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
-    Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
-    `request_id`, and all calls that only read.
+    See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
+    Create calls that have a `request_id`.
     """
 
     @staticmethod

@@ -29,10 +29,10 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupsStub:
-    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
-    Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
-    `request_id`, and all calls that only read.
+    See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
+    Create calls that have a `request_id`.
     """
 
     @_typing.overload
@@ -40,33 +40,29 @@ class BackupsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupsAsyncStub: ...
     Create: _grpc.UnaryStreamMultiCallable[_backup_job_pb2.CreateBackupRequest, _jobs_pb2.JobProgress]
-    """Starts a backup and streams its progress. The job continues if the caller disconnects.
-    The stream is like that of Jobs.Watch.
-    """
+    """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects."""
     Preview: _grpc.UnaryUnaryMultiCallable[_backups_pb2.PreviewBackupRequest, _backups_pb2.BackupPreview]
-    """Returns the replica that a backup would read now, and the reasons. Fails if the backup would be refused."""
+    """Returns which replica a backup would use now, and why. Fails if the backup would be rejected."""
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
-    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
-    Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
-    `request_id`, and all calls that only read.
+    See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
+    Create calls that have a `request_id`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Create: _aio.UnaryStreamMultiCallable[_backup_job_pb2.CreateBackupRequest, _jobs_pb2.JobProgress]  # type: ignore[assignment]
-    """Starts a backup and streams its progress. The job continues if the caller disconnects.
-    The stream is like that of Jobs.Watch.
-    """
+    """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects."""
     Preview: _aio.UnaryUnaryMultiCallable[_backups_pb2.PreviewBackupRequest, _backups_pb2.BackupPreview]  # type: ignore[assignment]
-    """Returns the replica that a backup would read now, and the reasons. Fails if the backup would be refused."""
+    """Returns which replica a backup would use now, and why. Fails if the backup would be rejected."""
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
-    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
-    Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
-    `request_id`, and all calls that only read.
+    See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
+    Create calls that have a `request_id`.
     """
 
     @_abc_1.abstractmethod
@@ -75,9 +71,7 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_job_pb2.CreateBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_jobs_pb2.JobProgress], _abc.AsyncIterator[_jobs_pb2.JobProgress]]:
-        """Starts a backup and streams its progress. The job continues if the caller disconnects.
-        The stream is like that of Jobs.Watch.
-        """
+        """Starts a backup and streams its progress, like Jobs.Watch. The job continues if the caller disconnects."""
 
     @_abc_1.abstractmethod
     def Preview(
@@ -85,6 +79,6 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.PreviewBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.BackupPreview, _abc.Awaitable[_backups_pb2.BackupPreview]]:
-        """Returns the replica that a backup would read now, and the reasons. Fails if the backup would be refused."""
+        """Returns which replica a backup would use now, and why. Fails if the backup would be rejected."""
 
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -28,26 +28,28 @@ class _ClusterRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ClusterRo
     DESCRIPTOR: _descriptor.EnumDescriptor
     CLUSTER_ROLE_UNSPECIFIED: _ClusterRole.ValueType  # 0
     CLUSTER_ROLE_PRIMARY: _ClusterRole.ValueType  # 1
-    """It accepts writes."""
+    """The cluster accepts writes."""
     CLUSTER_ROLE_STANDBY: _ClusterRole.ValueType  # 2
-    """It follows the archive of another cluster, and refuses writes."""
+    """The cluster follows another cluster's archive, and rejects writes."""
     CLUSTER_ROLE_DEMOTED: _ClusterRole.ValueType  # 3
-    """It was a primary, and refuses writes."""
+    """The cluster is a former primary, and rejects writes."""
 
 class ClusterRole(_ClusterRole, metaclass=_ClusterRoleEnumTypeWrapper): ...
 
 CLUSTER_ROLE_UNSPECIFIED: ClusterRole.ValueType  # 0
 CLUSTER_ROLE_PRIMARY: ClusterRole.ValueType  # 1
-"""It accepts writes."""
+"""The cluster accepts writes."""
 CLUSTER_ROLE_STANDBY: ClusterRole.ValueType  # 2
-"""It follows the archive of another cluster, and refuses writes."""
+"""The cluster follows another cluster's archive, and rejects writes."""
 CLUSTER_ROLE_DEMOTED: ClusterRole.ValueType  # 3
-"""It was a primary, and refuses writes."""
+"""The cluster is a former primary, and rejects writes."""
 Global___ClusterRole: _TypeAlias = ClusterRole  # noqa: Y015
 
 @_typing.final
 class ChangePosition(_message.Message):
-    """The place of a command in the log. Positions are ordered by `index`, then by `number`. The text form is "1234.5"."""
+    """The position of a command in the log. Positions are ordered by `index`, then by `number`. The string form is
+    "1234.5".
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -55,7 +57,7 @@ class ChangePosition(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     number: _builtins.int
-    """The number of the command in its log entry, from 0. 4294967295: the end of the entry, with the text form "1234"."""
+    """The zero-based number of the command within its log entry. 4294967295 means the end of the entry, written "1234"."""
     def __init__(
         self,
         *,
@@ -72,7 +74,7 @@ Global___ChangePosition: _TypeAlias = ChangePosition  # noqa: Y015
 
 @_typing.final
 class WatchToken(_message.Message):
-    """A position in the log of one cluster. The text form is "CLUSTER_ID:POSITION"."""
+    """A position in the log of one cluster. The string form is "CLUSTER_ID:POSITION"."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -97,10 +99,11 @@ Global___WatchToken: _TypeAlias = WatchToken  # noqa: Y015
 
 @_typing.final
 class Change(_message.Message):
-    """What one successful command has changed in one database or account. The database `system` and the audit log have none.
+    """The changes that one successful command made to one database or account. Changes to the `system` database and the
+    audit log are not recorded.
 
-    A command that replaces a database gives two changes with the same position: first for the database that loses the
-    name, then for the one that gets it. They are never sent or stored apart.
+    A command that replaces a database produces two changes at the same position: first for the old database, then for
+    the new one. They are always sent and stored together.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -121,24 +124,26 @@ class Change(_message.Message):
     EVENT_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
-    """When the leader proposed the command, in Unix milliseconds on the clocks of a majority, as in a manifest. It never
-    decreases while the change log stays on.
+    """When the leader proposed the command, in Unix milliseconds. As in a manifest, the time is based on the clocks of
+    a majority of the nodes. It never decreases while the change log stays enabled.
     """
     database_id: _builtins.int
     database: _builtins.str
-    """The name of the database after the change. If the change drops it: its last name."""
+    """The database name after the change. For a dropped database, its last name."""
     user: _builtins.str
-    """Set by the leader. Empty: the cluster has no users, or the cluster itself made the change."""
+    """The user who made the change, as recorded by the leader. Empty if the cluster has no users or made the change
+    itself.
+    """
     statement_id: _builtins.int
     """`WriteRequest.statement_id`. If the command had none, the id is derived from position and time. Never 0.
     A statement is identified by its user, its database and this id.
     """
     hidden: _builtins.bool
-    """Clients cannot see the effect yet: an import, a merge, a recovery or an index build is at work. Also set with
-    `account`.
+    """The change is not visible to clients yet, because it is part of a running import, merge, recovery or index build.
+    Also set for account changes.
     """
     statement_continues: _builtins.bool
-    """`WriteRequest.statement_continues`. Older archives lack it."""
+    """`WriteRequest.statement_continues`. Not present in older archives."""
     @_builtins.property
     def position(self) -> Global___ChangePosition: ...
     @_builtins.property
@@ -147,25 +152,25 @@ class Change(_message.Message):
 
     @_builtins.property
     def schema(self) -> Global___DefinitionChange:
-        """Set if the definition, the name or the existence of the database has changed."""
+        """Set if the database was created, altered, renamed or dropped."""
 
     @_builtins.property
     def key_owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyOwnerChange]:
-        """The keys of DICTIONARY indexes that have another owner now. The keys that a change of the schema itself adds or
-        removes, with a record cluster or a small index, are missing.
+        """The DICTIONARY index keys that now point to a different record. Excludes keys that a schema change adds or
+        removes along with a record cluster or a small index.
         """
 
     @_builtins.property
     def updated_fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___UpdatedFields]:
-        """The fields that a write has changed in existing documents, sorted by class. Older archives lack them."""
+        """The fields that a write changed in existing documents, sorted by class. Not present in older archives."""
 
     @_builtins.property
     def undoes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """`WriteRequest.undoes`. It also applies to the later changes of this statement. Older archives lack it."""
+        """`WriteRequest.undoes`. It also applies to the later changes of this statement. Not present in older archives."""
 
     @_builtins.property
     def account(self) -> Global___AccountChange:
-        """Set if a user, its password or its tokens have changed. Such a change has no database."""
+        """Set if a user, password or token changed. Such a change does not belong to a database."""
 
     @_builtins.property
     def event(self) -> Global___LogEvent:
@@ -200,7 +205,7 @@ Global___Change: _TypeAlias = Change  # noqa: Y015
 
 @_typing.final
 class UpdatedFields(_message.Message):
-    """It helps people to recognise a write. Do not use it to decide whether a value has changed."""
+    """A summary that helps users recognise a write. Do not rely on it to determine whether a value changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -209,10 +214,10 @@ class UpdatedFields(_message.Message):
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     class_name: _builtins.str
     incomplete: _builtins.bool
-    """There are more names, or the write was too large to compare all its records."""
+    """More fields changed than are listed, or the write was too large to compare all its records."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 10 top-level fields, sorted, each cut after 60 characters."""
+        """Up to 10 top-level field names, sorted, and each truncated to 60 characters."""
 
     def __init__(
         self,
@@ -231,7 +236,7 @@ Global___UpdatedFields: _TypeAlias = UpdatedFields  # noqa: Y015
 
 @_typing.final
 class LogEvent(_message.Message):
-    """A fact about the log that the recovery window or a standby needs. The archive keeps it in the header of a change file."""
+    """An event in the log that matters for the recovery window or a standby. It is archived in the change file header."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -242,12 +247,12 @@ class LogEvent(_message.Message):
     DEMOTED_FIELD_NUMBER: _builtins.int
     PROMOTED_FIELD_NUMBER: _builtins.int
     checkpoint_log_time_ms: _builtins.int
-    """Not 0: a backup took its checkpoint here, at this log time. The manifest of its snapshot has the same value."""
+    """If nonzero, a backup took its checkpoint here, at this log time. The snapshot's manifest stores the same value."""
     clock_before_ms: _builtins.int
-    """Not 0: the clocks showed these times at the previous command and at this one, and they are far apart."""
+    """The wall-clock times of the previous command and of this command. Set only if they are far apart."""
     clock_after_ms: _builtins.int
     clock_jumped: _builtins.bool
-    """The leader has measured the jump with its monotonic clock. Otherwise the cluster may only have been down."""
+    """The leader confirmed a clock jump with its monotonic clock. If false, the cluster may simply have been down."""
     demoted: _builtins.bool
     """The cluster was demoted here."""
     promoted: _builtins.bool
@@ -281,8 +286,8 @@ class AccountChange(_message.Message):
     """The name of the user."""
     deleted: _builtins.bool
     secret: _builtins.bytes
-    """The whole new `quiesce.internal.v1.Account`, encoded. It has the hashes of the password and the tokens, so it is left out
-    unless the request has `with_secrets`. Empty if `deleted`.
+    """The complete new `quiesce.internal.v1.Account`, encoded. It contains password and token hashes, so it is omitted
+    unless the request sets `with_secrets`. Empty if `deleted` is true.
     """
     def __init__(
         self,
@@ -301,8 +306,8 @@ Global___AccountChange: _TypeAlias = AccountChange  # noqa: Y015
 
 @_typing.final
 class ClusterChange(_message.Message):
-    """The records that a write has changed in one record cluster, as columns with one item for each record. A record that
-    the write changed several times appears once, in its last state. One that it created and deleted does not appear.
+    """The records that a write changed in one record cluster, as parallel lists with one item per record. A record that
+    changed several times appears once, in its final state. A record that was created and then deleted does not appear.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -321,17 +326,17 @@ class ClusterChange(_message.Message):
     LINK_CHANGES_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     class_name: _builtins.str
-    """Empty: the record cluster belongs to no class."""
+    """Empty if the record cluster belongs to no class."""
     next_position: _builtins.int
-    """These three describe the whole record cluster after the change."""
+    """`next_position`, `records` and `checksum` describe the whole record cluster after the change."""
     records: _builtins.int
     checksum: _builtins.bytes
     """See docs/formats/record.md, "Rolling checksum". It may be empty in an old archive."""
     hidden: _builtins.bool
-    """An import, a merge or a recovery fills the record cluster."""
+    """The record cluster is being loaded by an import, a merge or a recovery."""
     @_builtins.property
     def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ascending."""
+        """In ascending order."""
 
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -339,8 +344,8 @@ class ClusterChange(_message.Message):
 
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """A RecordKind. 0: the record was deleted. 256: the record is a vertex of which only links have changed; see
-        `link_changes`. No RecordKind has that number, so an older reader cannot mistake the row for an empty record.
+        """A RecordKind, 0 for a deleted record, or 256 for a vertex in which only links changed (see `link_changes`). 256
+        is not a valid RecordKind, so an older reader cannot mistake such a row for an empty record.
         """
 
     @_builtins.property
@@ -381,7 +386,7 @@ Global___ClusterChange: _TypeAlias = ClusterChange  # noqa: Y015
 
 @_typing.final
 class LinkChange(_message.Message):
-    """The links that one write has added to a vertex, or removed from it. It is stored instead of the new body, whose size
+    """The links that one write added to a vertex, or removed from it. It is stored instead of the new body, whose size
     grows with the number of edges. The checksum of the record cluster covers the resulting record.
     """
 
@@ -394,7 +399,7 @@ class LinkChange(_message.Message):
     """The length of the previous body in bytes."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldLinks]:
-        """What the change means, with one item for each edge field."""
+        """The added and removed links, with one item per edge field."""
 
     @_builtins.property
     def splices(self) -> _containers.RepeatedCompositeFieldContainer[Global___Splice]:
@@ -490,40 +495,42 @@ class DefinitionChange(_message.Message):
     RESCAN_FIELD_NUMBER: _builtins.int
     EDITS_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
-    """The database is new."""
+    """The database was created."""
     dropped: _builtins.bool
-    """The database is gone, with all its records."""
+    """The database was dropped, with all its records."""
     published: _builtins.bool
-    """The database was hidden, and is in service now. Watch has not sent its records."""
+    """The hidden database became visible. Watch did not send its records."""
     former_name: _builtins.str
-    """Not empty: the database had this name before."""
+    """The previous name, if the database was renamed."""
     rescan: _builtins.bool
-    """The one signal for watchers: records may have appeared, gone or moved to another class without changes of their own.
-    Discard your copy, scan again, and watch from the token of that scan. It is also set if the database is created,
-    dropped, renamed or replaced. Older archives lack it.
+    """The only flag that watchers need to check. If true, records may have been added, removed or moved to another
+    class without individual change events. Discard your copy, scan again, and watch from that scan's token. Also set
+    when the database is created, dropped, renamed or replaced. Not present in older archives.
     """
     @_builtins.property
     def definition(self) -> _databases_pb2.Database:
-        """The whole new definition, as a checkpoint has it: with the counters of the record clusters, with `allocation`, and
-        with hidden record clusters and unbuilt indexes. Not set if `dropped`.
+        """The complete new definition, as stored in a checkpoint. It includes record cluster counters, `allocation`, hidden
+        record clusters and unbuilt indexes. Unset if `dropped` is true.
         """
 
     @_builtins.property
     def dropped_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The record clusters whose records are all gone. The definition may have a new, empty one with the same id."""
+        """The record clusters that were dropped with all their records. The definition may contain a new, empty record
+        cluster with the same id.
+        """
 
     @_builtins.property
     def published_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The record clusters that were hidden, and are in service now. Watch has not sent their records."""
+        """The hidden record clusters that became visible. Watch did not send their records."""
 
     @_builtins.property
     def dropped_from_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The classes to which `dropped_clusters` belonged, without those of hidden record clusters. Sorted."""
+        """The sorted names of the classes that `dropped_clusters` belonged to. Hidden record clusters are ignored."""
 
     @_builtins.property
     def edits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For people: what was done inside the database, such as "drop property Item.price". After 10 texts, "…" stands for the
-        rest. Older archives lack them.
+        """Human-readable descriptions of the schema edits, such as "drop property Item.price". After 10 items, "…" replaces
+        the rest. Not present in older archives.
         """
 
     def __init__(
@@ -558,9 +565,9 @@ class KeyOwnerChange(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     index_id: _builtins.int
     key: _builtins.bytes
-    """The stored bytes of the key, without the ids of database and index: see docs/formats/index-key.md."""
+    """The stored bytes of the key, without the database and index ids: see docs/formats/index-key.md."""
     cluster: _builtins.int
-    """The record that has the key now. Not set: the key is removed."""
+    """The record that the key now points to. If unset, the key was removed."""
     position: _builtins.int
     def __init__(
         self,
@@ -590,13 +597,13 @@ class WatchRequest(_message.Message):
     WITH_SECRETS_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB. At least 1 KiB."""
+    """The maximum message size in bytes. Defaults to 4 MiB. Must be at least 1 KiB."""
     with_secrets: _builtins.bool
-    """For the archiver of an encrypted repository, which also needs `AccountChange.secret`. Watch ignores it."""
+    """Include `AccountChange.secret`. Used by the archiver for encrypted repositories, and ignored by Watch."""
     @_builtins.property
     def after(self) -> Global___WatchToken:
-        """Send the changes after this position: `token` of an earlier answer, or `watch_token` of a scan or a view. The token
-        of another cluster is refused with WRONG_CLUSTER. Not set: the changes from now on.
+        """Send the changes after this position. Use `token` from an earlier response, or `watch_token` from a scan or view.
+        A token from another cluster is rejected with WRONG_CLUSTER. If unset, only new changes are sent.
         """
 
     def __init__(
@@ -617,7 +624,9 @@ Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
 class WatchResponse(_message.Message):
-    """The first answer comes at once, and has no changes. Then one comes at least every few seconds."""
+    """The first response is sent immediately, and contains no changes. After that, one is sent at least every few
+    seconds.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -627,10 +636,12 @@ class WatchResponse(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     LAST_FRAGMENT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
-    """No later change has an earlier time. It also advances while the cluster is idle. 0: not known yet."""
+    """A lower bound for the time of all later changes, or 0 if not known yet. It advances even while the cluster is
+    idle.
+    """
     fragment: _builtins.bytes
-    """An answer that is too large for one message comes in fragments, and then no other field is set. Join the fragments
-    up to the one with `last_fragment`, and decode the bytes as a WatchResponse.
+    """A response that is too large for one message is sent in fragments, with no other fields set. Concatenate the
+    fragments up to and including the one with `last_fragment`, and decode the result as a WatchResponse.
     """
     last_fragment: _builtins.bool
     @_builtins.property
@@ -658,7 +669,7 @@ Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
 
 @_typing.final
 class ChangeLogStatus(_message.Message):
-    """If the change log is off, no field is set."""
+    """The state of the change log. If it is disabled, no field is set."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -683,7 +694,7 @@ class ChangeLogStatus(_message.Message):
 
     @_builtins.property
     def complete_after(self) -> Global___ChangePosition:
-        """The change log has all changes after this position. It is `enabled_at` until changes are trimmed."""
+        """The change log contains all changes after this position. It equals `enabled_at` until changes are trimmed."""
 
     @_builtins.property
     def last(self) -> Global___ChangePosition:
@@ -691,7 +702,7 @@ class ChangeLogStatus(_message.Message):
 
     @_builtins.property
     def archived(self) -> Global___ChangePosition:
-        """All archives contain the changes up to this position. Not set: none was reported."""
+        """All archives contain the changes up to this position. Unset if none was reported."""
 
     def __init__(
         self,
@@ -727,10 +738,10 @@ class Replication(_message.Message):
     OPEN_STATEMENTS_FIELD_NUMBER: _builtins.int
     role: Global___ClusterRole.ValueType
     successor_id: _builtins.str
-    """Only for a demoted cluster: the id of the standby that was promoted. Empty: none is known."""
+    """Only for a demoted cluster: the id of the standby that was promoted. Empty if none is known."""
     @_builtins.property
     def source(self) -> Global___StandbySource:
-        """Set if the cluster is a standby, or was one. Then `cursor` says how far it has followed."""
+        """Set if the cluster is or was a standby. `cursor` then shows how much of the archive it has applied."""
 
     @_builtins.property
     def cursor(self) -> Global___ArchiveCursor: ...
@@ -740,7 +751,7 @@ class Replication(_message.Message):
 
     @_builtins.property
     def open_statements(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenStatement]:
-        """The statements of the primary that lacked their last write at `cursor`: at most 20, from the last hour before it."""
+        """The primary's statements that were only partially applied at `cursor`. Lists up to 20, from the preceding hour."""
 
     def __init__(
         self,
@@ -762,7 +773,7 @@ Global___Replication: _TypeAlias = Replication  # noqa: Y015
 
 @_typing.final
 class OpenStatement(_message.Message):
-    """A statement of which a standby has applied only some writes."""
+    """A statement that a standby has only partially applied."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -771,7 +782,7 @@ class OpenStatement(_message.Message):
     TIME_MS_FIELD_NUMBER: _builtins.int
     statement_id: _builtins.int
     database_id: _builtins.int
-    """Not the name, because users without a right to the database can see this message in the status."""
+    """The id is used instead of the name, because the status is visible to users who have no access to the database."""
     time_ms: _builtins.int
     """The time of its latest write, in Unix milliseconds."""
     def __init__(
@@ -803,11 +814,11 @@ class StandbySource(_message.Message):
     cluster_id: _builtins.str
     timeline_id: _builtins.str
     repository: _builtins.str
-    """A name in the configuration of the standby's coordinators."""
+    """The repository name, as configured on the standby's coordinators."""
     with_users: _builtins.bool
-    """Changes of users are applied, too."""
+    """Whether changes to users are replicated too."""
     staging: _builtins.bool
-    """The promotion is a rehearsal, and writes no marker."""
+    """Whether this is a staging standby. Promoting it is only a rehearsal, and writes no promotion marker."""
     def __init__(
         self,
         *,
@@ -836,9 +847,11 @@ class ArchiveCursor(_message.Message):
     FILE_NUMBER_FIELD_NUMBER: _builtins.int
     FILE_DIGEST_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
-    """The standby has all changes before this time, in Unix milliseconds on the clocks of the primary."""
+    """The standby has applied all changes before this time, in Unix milliseconds. The time is based on the primary's
+    clocks.
+    """
     file_number: _builtins.int
-    """The number and the digest of the last change file that is completely applied. Empty digest: there is none yet."""
+    """The number and digest of the last fully applied change file. The digest is empty if there is none yet."""
     file_digest: _builtins.str
     @_builtins.property
     def position(self) -> Global___ChangePosition: ...

@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class ChangesStub:
-    """The change log: what each committed command has changed. Offered by every node. It is off
-    until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
-    allows more.
+    """Streams the change log, which records what each committed command changed. The change log is disabled until a
+    policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
+    more.
     """
 
     def __init__(self, channel):
@@ -45,18 +45,20 @@ class ChangesStub:
 
 
 class ChangesServicer:
-    """The change log: what each committed command has changed. Offered by every node. It is off
-    until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
-    allows more.
+    """Streams the change log, which records what each committed command changed. The change log is disabled until a
+    policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
+    more.
     """
 
     def Watch(self, request, context):
-        """Streams the changes of one database: in order, each once, and none is left out. If the stream ends, continue on any
-        node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
+        """Streams the changes to one database, in order and exactly once. If the stream is interrupted, resume it on any
+        node with the last `token`. Fails with CHANGE_LOG_OFF if the change log is disabled, or with CHANGES_TRIMMED if
+        the next changes are no longer available.
 
-        The stream follows the name of the database. If the database is dropped or replaced, a change has `rescan`, and later
-        changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
-        UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
+        The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
+        and later changes have a different `database_id`. If all changes have been sent and no database has that name,
+        the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
+        omitted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -79,9 +81,9 @@ def add_ChangesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Changes:
-    """The change log: what each committed command has changed. Offered by every node. It is off
-    until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
-    allows more.
+    """Streams the change log, which records what each committed command changed. The change log is disabled until a
+    policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
+    more.
     """
 
     @staticmethod

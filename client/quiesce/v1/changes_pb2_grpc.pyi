@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ChangesStub:
-    """The change log: what each committed command has changed. Offered by every node. It is off
-    until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
-    allows more.
+    """Streams the change log, which records what each committed command changed. The change log is disabled until a
+    policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
+    more.
     """
 
     @_typing.overload
@@ -37,35 +37,39 @@ class ChangesStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ChangesAsyncStub: ...
     Watch: _grpc.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]
-    """Streams the changes of one database: in order, each once, and none is left out. If the stream ends, continue on any
-    node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
+    """Streams the changes to one database, in order and exactly once. If the stream is interrupted, resume it on any
+    node with the last `token`. Fails with CHANGE_LOG_OFF if the change log is disabled, or with CHANGES_TRIMMED if
+    the next changes are no longer available.
 
-    The stream follows the name of the database. If the database is dropped or replaced, a change has `rescan`, and later
-    changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
-    UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
+    The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
+    and later changes have a different `database_id`. If all changes have been sent and no database has that name,
+    the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
+    omitted.
     """
 
 @_typing.type_check_only
 class ChangesAsyncStub(ChangesStub):
-    """The change log: what each committed command has changed. Offered by every node. It is off
-    until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
-    allows more.
+    """Streams the change log, which records what each committed command changed. The change log is disabled until a
+    policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
+    more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Watch: _aio.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]  # type: ignore[assignment]
-    """Streams the changes of one database: in order, each once, and none is left out. If the stream ends, continue on any
-    node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
+    """Streams the changes to one database, in order and exactly once. If the stream is interrupted, resume it on any
+    node with the last `token`. Fails with CHANGE_LOG_OFF if the change log is disabled, or with CHANGES_TRIMMED if
+    the next changes are no longer available.
 
-    The stream follows the name of the database. If the database is dropped or replaced, a change has `rescan`, and later
-    changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
-    UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
+    The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
+    and later changes have a different `database_id`. If all changes have been sent and no database has that name,
+    the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
+    omitted.
     """
 
 class ChangesServicer(metaclass=_abc_1.ABCMeta):
-    """The change log: what each committed command has changed. Offered by every node. It is off
-    until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
-    allows more.
+    """Streams the change log, which records what each committed command changed. The change log is disabled until a
+    policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
+    more.
     """
 
     @_abc_1.abstractmethod
@@ -74,12 +78,14 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         request: _changes_pb2.WatchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_changes_pb2.WatchResponse], _abc.AsyncIterator[_changes_pb2.WatchResponse]]:
-        """Streams the changes of one database: in order, each once, and none is left out. If the stream ends, continue on any
-        node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
+        """Streams the changes to one database, in order and exactly once. If the stream is interrupted, resume it on any
+        node with the last `token`. Fails with CHANGE_LOG_OFF if the change log is disabled, or with CHANGES_TRIMMED if
+        the next changes are no longer available.
 
-        The stream follows the name of the database. If the database is dropped or replaced, a change has `rescan`, and later
-        changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
-        UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
+        The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
+        and later changes have a different `database_id`. If all changes have been sent and no database has that name,
+        the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
+        omitted.
         """
 
 def add_ChangesServicer_to_server(servicer: ChangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

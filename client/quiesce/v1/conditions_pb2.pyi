@@ -29,7 +29,7 @@ class _ConditionSeverityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Con
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONDITION_SEVERITY_UNSPECIFIED: _ConditionSeverity.ValueType  # 0
     CONDITION_SEVERITY_WARNING: _ConditionSeverity.ValueType  # 1
-    """It will become an error, or it costs safety or speed."""
+    """The problem reduces safety or performance, or will become an error."""
     CONDITION_SEVERITY_ERROR: _ConditionSeverity.ValueType  # 2
     """Something does not work, or backups cannot be relied on."""
 
@@ -37,7 +37,7 @@ class ConditionSeverity(_ConditionSeverity, metaclass=_ConditionSeverityEnumType
 
 CONDITION_SEVERITY_UNSPECIFIED: ConditionSeverity.ValueType  # 0
 CONDITION_SEVERITY_WARNING: ConditionSeverity.ValueType  # 1
-"""It will become an error, or it costs safety or speed."""
+"""The problem reduces safety or performance, or will become an error."""
 CONDITION_SEVERITY_ERROR: ConditionSeverity.ValueType  # 2
 """Something does not work, or backups cannot be relied on."""
 Global___ConditionSeverity: _TypeAlias = ConditionSeverity  # noqa: Y015
@@ -49,11 +49,11 @@ class GetHealthRequest(_message.Message):
     REFRESH_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     refresh: _builtins.bool
-    """Read the whole state first, which may take 7 s. Otherwise the answer may be 5 s old, and 30 s for repositories and
-    indexes.
+    """Refresh all state first, which can take 7 s. Otherwise, the data may be up to 5 s old, or 30 s for repositories
+    and indexes.
     """
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB. The last conditions are left out if necessary."""
+    """The maximum response size in bytes. Defaults to 4 MiB. The list of conditions is truncated if necessary."""
     def __init__(
         self,
         *,
@@ -86,38 +86,42 @@ class HealthReport(_message.Message):
     EXPECTED_STANDBYS_FIELD_NUMBER: _builtins.int
     STANDBYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
-    """Empty: no node has answered yet."""
+    """Empty if no node has responded yet."""
     cluster_name: _builtins.str
     nodes: _builtins.int
     """Number of members."""
     leads: _builtins.bool
-    """The coordinator that answers is the leader."""
+    """Whether the responding coordinator is the leader."""
     last_success_ms: _builtins.int
-    """When a backup of a policy last succeeded, in Unix milliseconds. 0: never, or not known."""
+    """When a policy's backup last succeeded, in Unix milliseconds. 0 if none has, or if it is unknown."""
     standby_lag_ms: _builtins.int
-    """For a standby: the age of its state. While the primary is idle, this rises to 2 minutes, or 4 through a copy."""
+    """On a standby, the replication lag. While the primary is idle, it can rise to 2 minutes, or to 4 minutes if the
+    standby follows a copy of the repository.
+    """
     expected_standbys: _builtins.int
-    """For a primary: the number from Standby.Expect, and the standbys that have reported since."""
+    """On a primary, the number of standbys set with Standby.Expect."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___HealthCondition]:
-        """Errors first. At most 500."""
+        """Up to 500 conditions, with errors first."""
 
     @_builtins.property
     def coordinators(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoordinatorStatus]: ...
     @_builtins.property
     def repositories(self) -> _containers.RepeatedCompositeFieldContainer[_snapshots_pb2.RepositoryStatus]:
-        """Of each repository that can be used: `name` and `actual`."""
+        """The usable repositories. Only `name` and `actual` are set."""
 
     @_builtins.property
     def archive(self) -> Global___ArchiveStatus:
-        """Not set: no policy has continuous backup."""
+        """Unset if no policy has continuous backup."""
 
     @_builtins.property
     def replication(self) -> _changes_pb2.Replication:
-        """The role of the cluster. Not known if no node answers."""
+        """The cluster's role. It is unknown if no node responds."""
 
     @_builtins.property
-    def standbys(self) -> _containers.RepeatedCompositeFieldContainer[Global___StandbyStatus]: ...
+    def standbys(self) -> _containers.RepeatedCompositeFieldContainer[Global___StandbyStatus]:
+        """On a primary, the standbys that have reported since Standby.Expect was called."""
+
     def __init__(
         self,
         *,
@@ -160,15 +164,15 @@ class StandbyStatus(_message.Message):
     repository: _builtins.str
     """The primary's name for the repository that the standby follows."""
     role: _changes_pb2.ClusterRole.ValueType
-    """CLUSTER_ROLE_PRIMARY after its promotion."""
+    """The standby's role, which becomes CLUSTER_ROLE_PRIMARY after a promotion."""
     lag_ms: _builtins.int
-    """The time since it was last known to have all writes. 0: it has them now."""
+    """The time since the standby was last known to be up to date, or 0 if it is up to date now."""
     age_ms: _builtins.int
-    """The time since its last report arrived."""
+    """The time since the standby's last report arrived."""
     silent: _builtins.bool
-    """That was more than a minute ago."""
+    """Whether the last report is more than a minute old."""
     error: _builtins.str
-    """Why it cannot follow the archive. Empty: it follows."""
+    """Why the standby cannot follow the archive. Empty if replication is working."""
     def __init__(
         self,
         *,
@@ -190,7 +194,7 @@ Global___StandbyStatus: _TypeAlias = StandbyStatus  # noqa: Y015
 
 @_typing.final
 class ArchiveStatus(_message.Message):
-    """Continuous backup, in the first repository of its policy. Times are Unix milliseconds."""
+    """The status of continuous backup in the policy's main repository. Times are Unix milliseconds."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -210,39 +214,41 @@ class ArchiveStatus(_message.Message):
     policy: _builtins.str
     repository: _builtins.str
     lag_ms: _builtins.int
-    """The time since the archive last had all changes. 0: it has them now."""
+    """The time since the archive was last up to date, or 0 if it is up to date now."""
     cluster_id: _builtins.str
     snapshot_id: _builtins.str
     """The snapshot from which the end of the window is restored. It selects this timeline if there are several."""
     successor_id: _builtins.str
-    """The standby that has replaced this cluster. The window then ends at the takeover, even if the archive goes on."""
+    """The standby that replaced this cluster, if any. The window ends at the takeover, even if the archive continues."""
     @_builtins.property
     def archived(self) -> _changes_pb2.ChangePosition:
-        """The repository has all changes up to this position, except those of gaps. Not set: it has no change file yet."""
+        """The repository contains all changes up to this position, apart from gaps. Unset if there is no change file yet."""
 
     @_builtins.property
     def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchivePeriod]:
-        """The recovery window, and the gaps of the archive. The oldest first; the newest 40 at most."""
+        """The restorable periods and the gaps, oldest first. Limited to the 40 most recent."""
 
     @_builtins.property
     def snapshots_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The times of the snapshots of all databases. The oldest first; the newest 100 at most."""
+        """The times of the snapshots that contain all databases, oldest first. Limited to the 100 most recent."""
 
     @_builtins.property
     def histograms(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangeHistogram]:
-        """The changes of the last hour, of the last day, and of the whole archive."""
+        """Change counts for the last hour, the last day, and the whole archive."""
 
     @_builtins.property
     def restorable(self) -> _changes_pb2.ChangePosition:
-        """The end of the recovery window. It is before `archived` while the changes lack a snapshot. Not set: there is none."""
+        """The end of the recovery window, or unset if there is no window. It is earlier than `archived` while the newer
+        changes have no base snapshot.
+        """
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
-        """The other repositories of the policy. Their `lag_ms` is the RPO if only they survive."""
+        """The policy's other repositories. The `lag_ms` of each is the RPO if only that repository survives."""
 
     @_builtins.property
     def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
-        """The windows from before a restore, a promotion or a rollback, in the same repository. The newest first, and 3 at most."""
+        """Up to 3 recovery windows in the same repository from before a restore, promotion or rollback, newest first."""
 
     def __init__(
         self,
@@ -279,7 +285,7 @@ class ArchivePeriod(_message.Message):
     start_ms: _builtins.int
     end_ms: _builtins.int
     gap: _builtins.str
-    """Why these times cannot be restored. Empty: each time of this period, with both ends, can be restored."""
+    """Why this period cannot be restored. If empty, any time from its start to its end, inclusive, can be restored."""
     def __init__(
         self,
         *,
@@ -297,7 +303,7 @@ Global___ArchivePeriod: _TypeAlias = ArchivePeriod  # noqa: Y015
 
 @_typing.final
 class ChangeHistogram(_message.Message):
-    """The numbers of changes in successive intervals."""
+    """Change counts for consecutive intervals."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -338,20 +344,22 @@ class HealthCondition(_message.Message):
     COMMAND_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """For example `snapshot-too-old`: see docs/guide/monitoring.md. A client must accept kinds that it does not know."""
+    """The condition type, such as `snapshot-too-old`: see docs/guide/monitoring.md. Clients must tolerate unknown
+    kinds.
+    """
     subject: _builtins.str
-    """The node, policy, repository or coordinator. Empty: the cluster."""
+    """The affected node, policy, repository or coordinator. Empty if the condition applies to the whole cluster."""
     severity: Global___ConditionSeverity.ValueType
     summary: _builtins.str
-    """One sentence."""
+    """A one-sentence description."""
     detail: _builtins.str
-    """For example the last error. May be empty."""
+    """Optional details, such as the last error."""
     remedy: _builtins.str
-    """What to do, in words."""
+    """How to fix the problem."""
     command: _builtins.str
-    """The command for a shell that belongs to the remedy. May be empty."""
+    """An optional shell command for the remedy."""
     since_ms: _builtins.int
-    """Since when the coordinator sees the condition, in Unix milliseconds."""
+    """When the coordinator first observed the condition, in Unix milliseconds."""
     def __init__(
         self,
         *,
@@ -392,16 +400,17 @@ class CoordinatorStatus(_message.Message):
     version: _builtins.str
     leads: _builtins.bool
     answers: _builtins.bool
-    """It has recently written to the cluster."""
+    """Whether the coordinator is alive, meaning that it recently wrote to the cluster."""
     certificate_expires_ms: _builtins.int
     """As in NodeStatus."""
     authority_expires_ms: _builtins.int
     certificate_name: _builtins.str
     clock_ahead_ms: _builtins.float
-    """How far its clock is ahead of the clocks of the nodes, and by how much this value may be wrong."""
+    """How far the coordinator's clock is ahead of the nodes' clocks."""
     clock_error_ms: _builtins.float
+    """The margin of error of the clock offset."""
     lacks_alarm: _builtins.bool
-    """It has none of the settings `webhook`, `heartbeats` and `external_alarms`."""
+    """True if none of the settings `webhook`, `heartbeats` and `external_alarms` is configured."""
     sas_token_expires_ms: _builtins.int
     """As in NodeStatus."""
     def __init__(

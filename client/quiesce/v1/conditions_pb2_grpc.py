@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ConditionsStub:
-    """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB, unless the request allows more.
+    """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -44,12 +44,13 @@ class ConditionsStub:
 
 
 class ConditionsServicer:
-    """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB, unless the request allows more.
+    """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def GetHealth(self, request, context):
-        """Returns the conditions that this coordinator sees. What it cannot read now, it answers from memory.
+        """Returns the conditions that this coordinator observes. It uses cached data for anything that it cannot read right
+        now.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -72,8 +73,8 @@ def add_ConditionsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Conditions:
-    """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB, unless the request allows more.
+    """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ConditionsStub:
-    """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB, unless the request allows more.
+    """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -36,21 +36,25 @@ class ConditionsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ConditionsAsyncStub: ...
     GetHealth: _grpc.UnaryUnaryMultiCallable[_conditions_pb2.GetHealthRequest, _conditions_pb2.HealthReport]
-    """Returns the conditions that this coordinator sees. What it cannot read now, it answers from memory."""
+    """Returns the conditions that this coordinator observes. It uses cached data for anything that it cannot read right
+    now.
+    """
 
 @_typing.type_check_only
 class ConditionsAsyncStub(ConditionsStub):
-    """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB, unless the request allows more.
+    """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetHealth: _aio.UnaryUnaryMultiCallable[_conditions_pb2.GetHealthRequest, _conditions_pb2.HealthReport]  # type: ignore[assignment]
-    """Returns the conditions that this coordinator sees. What it cannot read now, it answers from memory."""
+    """Returns the conditions that this coordinator observes. It uses cached data for anything that it cannot read right
+    now.
+    """
 
 class ConditionsServicer(metaclass=_abc_1.ABCMeta):
-    """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB, unless the request allows more.
+    """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -59,6 +63,8 @@ class ConditionsServicer(metaclass=_abc_1.ABCMeta):
         request: _conditions_pb2.GetHealthRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_conditions_pb2.HealthReport, _abc.Awaitable[_conditions_pb2.HealthReport]]:
-        """Returns the conditions that this coordinator sees. What it cannot read now, it answers from memory."""
+        """Returns the conditions that this coordinator observes. It uses cached data for anything that it cannot read right
+        now.
+        """
 
 def add_ConditionsServicer_to_server(servicer: ConditionsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -28,20 +28,25 @@ class _DatabaseStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Databas
     DATABASE_STATE_UNSPECIFIED: _DatabaseState.ValueType  # 0
     DATABASE_STATE_ONLINE: _DatabaseState.ValueType  # 1
     DATABASE_STATE_IMPORTING: _DatabaseState.ValueType  # 2
-    """An import fills the database. Reads are refused. Records keep their positions and versions, and are not validated."""
+    """The database is being imported. Reads are rejected. Records keep their positions and versions, and are not
+    validated.
+    """
 
 class DatabaseState(_DatabaseState, metaclass=_DatabaseStateEnumTypeWrapper): ...
 
 DATABASE_STATE_UNSPECIFIED: DatabaseState.ValueType  # 0
 DATABASE_STATE_ONLINE: DatabaseState.ValueType  # 1
 DATABASE_STATE_IMPORTING: DatabaseState.ValueType  # 2
-"""An import fills the database. Reads are refused. Records keep their positions and versions, and are not validated."""
+"""The database is being imported. Reads are rejected. Records keep their positions and versions, and are not
+validated.
+"""
 Global___DatabaseState: _TypeAlias = DatabaseState  # noqa: Y015
 
 @_typing.final
 class Database(_message.Message):
-    """Answers to changes, and the first message of a scan, leave out a definition that is too large for them. Then only
-    `name`, `id`, `state`, `changed_at` and `request_id` are set. Databases.Get returns the whole definition.
+    """A database and its definition. If the definition is too large for the response to a change, or for the first
+    message of a scan, only `name`, `id`, `state`, `changed_at` and `request_id` are set. Databases.Get returns the
+    full definition.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -100,12 +105,12 @@ class Database(_message.Message):
     VERSION_FLOORS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
-    """Unique in the cluster. Never used again."""
+    """Unique within the cluster, and never reused."""
     state: Global___DatabaseState.ValueType
     changed_at: _builtins.int
-    """The log index of the last change of this definition."""
+    """The log index at which this definition last changed."""
     request_id: _builtins.str
-    """The id of the request that created the database. Empty: it had none."""
+    """The id of the request that created the database, if it had one."""
     @_builtins.property
     def clusters(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordCluster]: ...
     @_builtins.property
@@ -114,15 +119,15 @@ class Database(_message.Message):
     def indexes(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexDefinition]: ...
     @_builtins.property
     def preserved(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
-        """Parts of an import that Quiesce does not use, as JSON by section. An export contains them again."""
+        """Imported sections that Quiesce does not use, as JSON keyed by section name. Exports write them back."""
 
     @_builtins.property
     def allocation(self) -> Global___IdAllocation:
-        """Only in the database page of a snapshot. Never set in answers."""
+        """Set only in the database page of a snapshot. Never set in responses."""
 
     @_builtins.property
     def version_floors(self) -> _containers.MessageMap[_builtins.int, Global___VersionFloor]:
-        """By the id of the record cluster. Only a failover sets them."""
+        """Keyed by record cluster id. Set only by a failover."""
 
     def __init__(
         self,
@@ -149,7 +154,9 @@ Global___Database: _TypeAlias = Database  # noqa: Y015
 
 @_typing.final
 class VersionFloor(_message.Message):
-    """Applications may hold the versions of writes that a failover has lost. Later writes skip these versions."""
+    """A minimum record version. Applications may still hold version numbers from writes that were lost in a failover, so
+    later writes skip those numbers.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -175,7 +182,7 @@ Global___VersionFloor: _TypeAlias = VersionFloor  # noqa: Y015
 
 @_typing.final
 class IdAllocation(_message.Message):
-    """The ids that a database has used or reserved. They are never used again, because links may still name them."""
+    """The ids that a database has used or reserved. They are never reused, because links may still reference them."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -207,7 +214,7 @@ class IdAllocation(_message.Message):
     next_index: _builtins.int
     @_builtins.property
     def dropped_clusters(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """The next position of each dropped record cluster, by its id. A request may choose this id again."""
+        """The next position of each dropped record cluster, keyed by id, because a request may explicitly reuse the id."""
 
     def __init__(
         self,
@@ -236,14 +243,13 @@ class RecordCluster(_message.Message):
     id: _builtins.int
     name: _builtins.str
     records: _builtins.int
-    """Number of records. Set in answers, ignored in requests."""
+    """Number of records. Set in responses, ignored in requests."""
     next_position: _builtins.int
     """The position of the next new record."""
     importing: _builtins.bool
-    """A merge fills this record cluster. It belongs to no class, and reads and scans do not see it. Records keep their
-    positions and versions.
-    When such a record cluster is created, its `id` is only a proposal. If the id was ever used, the record cluster
-    gets another one.
+    """The record cluster is being loaded by a merge. It belongs to no class, and is invisible to reads and scans.
+    Records keep their positions and versions. When you create such a record cluster, `id` is only a hint: if that id
+    was ever used, a different one is assigned.
     """
     def __init__(
         self,
@@ -303,7 +309,7 @@ class ClassDefinition(_message.Message):
     abstract: _builtins.bool
     strict_mode: _builtins.bool
     default_cluster_id: _builtins.int
-    """Missing if the class is abstract."""
+    """Unset if the class is abstract."""
     cluster_selection: _builtins.str
     short_name: _builtins.str
     oversize: _builtins.float
@@ -381,7 +387,7 @@ class PropertyDefinition(_message.Message):
     CUSTOM_FIELDS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     type: _builtins.str
-    """The type as OrientDB names it: STRING, LINK, EMBEDDEDLIST..."""
+    """The OrientDB type name, such as STRING, LINK or EMBEDDEDLIST."""
     mandatory: _builtins.bool
     read_only: _builtins.bool
     not_null: _builtins.bool
@@ -455,18 +461,18 @@ class IndexDefinition(_message.Message):
     class_name: _builtins.str
     nulls_ignored: _builtins.bool
     maintained: _builtins.bool
-    """False: the index is kept for exports, but is not updated and cannot be used. These are full-text, spatial and
-    manual indexes.
+    """If false, the index definition is kept for exports, but the index is not updated and cannot be queried. This
+    applies to full-text, spatial and manual indexes.
     """
     metadata: _builtins.bytes
-    """The metadata document as JSON. Empty: none."""
+    """The metadata document as JSON, if any."""
     id: _builtins.int
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexField]: ...
     @_builtins.property
     def build(self) -> Global___IndexBuild:
-        """Set until the existing records are in a new index. Until then `maintained` is false, and queries cannot use it.
-        Ignored in requests.
+        """Set until all existing records have been indexed. Meanwhile, `maintained` is false and queries cannot use the
+        index. Ignored in requests.
         """
 
     def __init__(
@@ -493,7 +499,7 @@ Global___IndexDefinition: _TypeAlias = IndexDefinition  # noqa: Y015
 
 @_typing.final
 class IndexBuild(_message.Message):
-    """The progress of a new index over many records. Read it with Databases.Get."""
+    """The progress of a background index build. Poll it with Databases.Get."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -525,16 +531,16 @@ class IndexBuild(_message.Message):
     records: _builtins.int
     """The number of records that the build has read. It reads all of them before it adds the first entry."""
     failure: _builtins.str
-    """Not empty: the build has failed for this reason, such as DUPLICATE_KEY, and the index has no entries. Drop the index,
-    or create it again.
-    """
+    """The error reason, such as DUPLICATE_KEY, if the build failed. The index is then empty; drop or recreate it."""
     entries: _builtins.int
-    """The number of entries that the build has added. Both numbers begin at 0 again under a new leader."""
+    """The number of entries added so far. `records` and `entries` restart from 0 after a leader change."""
     on_primary: _builtins.bool
-    """A standby has got this state from its primary. Its own build begins when the primary's ends, or at its promotion."""
+    """This state was replicated from the primary. The standby starts its own build when the primary's build finishes,
+    or when it is promoted.
+    """
     @_builtins.property
     def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The values in the error, by name."""
+        """The fields of that error."""
 
     def __init__(
         self,
@@ -587,7 +593,7 @@ class IndexField(_message.Message):
     NULLS_IGNORED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     key_type: _builtins.str
-    """The type of a key as OrientDB names it."""
+    """The OrientDB type name of the key."""
     collate: _builtins.str
     by: Global___IndexField.By.ValueType
     nulls_ignored: _builtins.bool
@@ -619,8 +625,8 @@ class CreateDatabaseRequest(_message.Message):
     importing: _builtins.bool
     """Create a database for an import: see DATABASE_STATE_IMPORTING."""
     request_id: _builtins.str
-    """An id that the caller chooses for each database, at most 100 characters. If the answer is lost, repeat the request
-    with the same id. It then returns the database. Without an id, it fails with DATABASE_EXISTS.
+    """An idempotency key of up to 100 characters, chosen by the caller for each database. If the response is lost, a
+    retry with the same id returns the database. A retry without an id fails with DATABASE_EXISTS.
     """
     def __init__(
         self,
@@ -679,11 +685,11 @@ class ListDatabasesRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
-    """Include the database `system`, and databases that are being imported."""
+    """Include the `system` database, and databases that are being imported."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     def __init__(
         self,
         *,
@@ -706,7 +712,7 @@ class ListDatabasesResponse(_message.Message):
     DATABASES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___Database]: ...
     def __init__(
@@ -731,7 +737,7 @@ class GetDatabaseRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     def __init__(
         self,
         *,
@@ -755,11 +761,9 @@ class PublishDatabaseRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     replaces: _builtins.str
-    """If set, the database gets this name, and the database that had the name is dropped in the same step. That database
-    must have no records.
-    """
+    """If set, the imported database atomically replaces the database with this name, which must contain no records."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     def __init__(
         self,
         *,
@@ -784,7 +788,7 @@ class AlterSchemaRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SchemaChange]: ...
     def __init__(
@@ -823,21 +827,23 @@ class SchemaChange(_message.Message):
     ALTER_PROPERTY_FIELD_NUMBER: _builtins.int
     ALTER_CLUSTER_FIELD_NUMBER: _builtins.int
     drop_cluster: _builtins.str
-    """Refused if it contains edges, or if it contains vertices and the database has edges."""
+    """Rejected if the record cluster contains edges, or if it contains vertices and the database has edges."""
     drop_class: _builtins.str
     """Like `DROP CLASS ... UNSAFE`: links to its vertices or edges remain, so delete these records first."""
     drop_index: _builtins.str
     publish_cluster: _builtins.str
-    """Brings a record cluster that a merge has filled into service. The value is its name."""
+    """The name of a record cluster that was loaded by a merge, and should become visible."""
     discard_cluster: _builtins.str
-    """Drops a record cluster that a merge has filled. Refused if it is in service. The value is its name."""
+    """The name of a record cluster that was loaded by a merge, and should be dropped. Rejected if it is already
+    visible.
+    """
     @_builtins.property
     def create_cluster(self) -> Global___RecordCluster:
-        """With id 0 and a name other than `internal`, it gets the next free id."""
+        """If the id is 0 and the name is not `internal`, the next free id is assigned."""
 
     @_builtins.property
     def create_class(self) -> Global___ClassDefinition:
-        """If it has no record clusters and is not abstract, a record cluster with the name of the class is created."""
+        """If the class is not abstract and lists no record clusters, a record cluster with the same name is created."""
 
     @_builtins.property
     def create_property(self) -> Global___CreateProperty: ...
@@ -849,7 +855,7 @@ class SchemaChange(_message.Message):
     def preserve(self) -> Global___PreserveSection: ...
     @_builtins.property
     def add_cluster(self) -> Global___AddRecordCluster:
-        """Adds a record cluster without a class to a class, with all its records."""
+        """Assigns a record cluster that has no class, with all its records, to a class."""
 
     @_builtins.property
     def reserve_ids(self) -> Global___ReserveIds: ...
@@ -913,18 +919,16 @@ Global___AddRecordCluster: _TypeAlias = AddRecordCluster  # noqa: Y015
 
 @_typing.final
 class ReserveIds(_message.Message):
-    """Reserves record ids that links name although no such record exists. So these links never lead to an unrelated new
-    record.
-    """
+    """Reserves the record ids that dangling links reference, so that these links never point to an unrelated new record."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
     NEXT_POSITION_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
-    """If no record cluster has this id, none will get it automatically."""
+    """The record cluster id. If it is not in use, it will never be assigned automatically."""
     next_position: _builtins.int
-    """New records of the record cluster get this position or a later one."""
+    """The minimum position for new records in the record cluster."""
     def __init__(
         self,
         *,

@@ -26,11 +26,11 @@ if _version_not_supported:
 
 
 class DatabasesStub:
-    """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
-    refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read larger definitions, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
     """
 
     def __init__(self, channel):
@@ -72,11 +72,11 @@ class DatabasesStub:
 
 
 class DatabasesServicer:
-    """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
-    refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read larger definitions, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
     """
 
     def Create(self, request, context):
@@ -94,8 +94,8 @@ class DatabasesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Returns the databases that the caller may use, in the order of their names. Without RIGHT_READ they have no
-        definitions, and without RIGHT_MONITOR there are none.
+        """Returns the databases that the caller may use, sorted by name. Definitions are included only for callers with
+        RIGHT_READ. The list is empty for callers with neither RIGHT_READ nor RIGHT_MONITOR.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,15 +109,15 @@ class DatabasesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AlterSchema(self, request, context):
-        """Changes record clusters, classes, properties and indexes. Applies all changes or none. If a new index has more than
-        2,000 records, it is not ready yet when the call returns: see IndexDefinition.build.
+        """Atomically changes record clusters, classes, properties and indexes. A new index on more than 2,000 records is
+        built in the background after the call returns: see IndexDefinition.build.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Publish(self, request, context):
-        """Ends an import, so that clients can use the database.
+        """Completes an import, and makes the database available to clients.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,11 +165,11 @@ def add_DatabasesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Databases:
-    """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
-    refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read larger definitions, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
     """
 
     @staticmethod

@@ -27,11 +27,11 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DatabasesStub:
-    """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
-    refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read larger definitions, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
     """
 
     @_typing.overload
@@ -43,25 +43,25 @@ class DatabasesStub:
     Drop: _grpc.UnaryUnaryMultiCallable[_databases_pb2.DropDatabaseRequest, _databases_pb2.DropDatabaseResponse]
     """Deletes a database with all its records."""
     List: _grpc.UnaryUnaryMultiCallable[_databases_pb2.ListDatabasesRequest, _databases_pb2.ListDatabasesResponse]
-    """Returns the databases that the caller may use, in the order of their names. Without RIGHT_READ they have no
-    definitions, and without RIGHT_MONITOR there are none.
+    """Returns the databases that the caller may use, sorted by name. Definitions are included only for callers with
+    RIGHT_READ. The list is empty for callers with neither RIGHT_READ nor RIGHT_MONITOR.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_databases_pb2.GetDatabaseRequest, _databases_pb2.Database]
     """Returns one database, even if it is being imported."""
     AlterSchema: _grpc.UnaryUnaryMultiCallable[_databases_pb2.AlterSchemaRequest, _databases_pb2.Database]
-    """Changes record clusters, classes, properties and indexes. Applies all changes or none. If a new index has more than
-    2,000 records, it is not ready yet when the call returns: see IndexDefinition.build.
+    """Atomically changes record clusters, classes, properties and indexes. A new index on more than 2,000 records is
+    built in the background after the call returns: see IndexDefinition.build.
     """
     Publish: _grpc.UnaryUnaryMultiCallable[_databases_pb2.PublishDatabaseRequest, _databases_pb2.Database]
-    """Ends an import, so that clients can use the database."""
+    """Completes an import, and makes the database available to clients."""
 
 @_typing.type_check_only
 class DatabasesAsyncStub(DatabasesStub):
-    """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
-    refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read larger definitions, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -70,24 +70,24 @@ class DatabasesAsyncStub(DatabasesStub):
     Drop: _aio.UnaryUnaryMultiCallable[_databases_pb2.DropDatabaseRequest, _databases_pb2.DropDatabaseResponse]  # type: ignore[assignment]
     """Deletes a database with all its records."""
     List: _aio.UnaryUnaryMultiCallable[_databases_pb2.ListDatabasesRequest, _databases_pb2.ListDatabasesResponse]  # type: ignore[assignment]
-    """Returns the databases that the caller may use, in the order of their names. Without RIGHT_READ they have no
-    definitions, and without RIGHT_MONITOR there are none.
+    """Returns the databases that the caller may use, sorted by name. Definitions are included only for callers with
+    RIGHT_READ. The list is empty for callers with neither RIGHT_READ nor RIGHT_MONITOR.
     """
     Get: _aio.UnaryUnaryMultiCallable[_databases_pb2.GetDatabaseRequest, _databases_pb2.Database]  # type: ignore[assignment]
     """Returns one database, even if it is being imported."""
     AlterSchema: _aio.UnaryUnaryMultiCallable[_databases_pb2.AlterSchemaRequest, _databases_pb2.Database]  # type: ignore[assignment]
-    """Changes record clusters, classes, properties and indexes. Applies all changes or none. If a new index has more than
-    2,000 records, it is not ready yet when the call returns: see IndexDefinition.build.
+    """Atomically changes record clusters, classes, properties and indexes. A new index on more than 2,000 records is
+    built in the background after the call returns: see IndexDefinition.build.
     """
     Publish: _aio.UnaryUnaryMultiCallable[_databases_pb2.PublishDatabaseRequest, _databases_pb2.Database]  # type: ignore[assignment]
-    """Ends an import, so that clients can use the database."""
+    """Completes an import, and makes the database available to clients."""
 
 class DatabasesServicer(metaclass=_abc_1.ABCMeta):
-    """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
-    refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read larger definitions, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger definitions, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
     """
 
     @_abc_1.abstractmethod
@@ -112,8 +112,8 @@ class DatabasesServicer(metaclass=_abc_1.ABCMeta):
         request: _databases_pb2.ListDatabasesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_databases_pb2.ListDatabasesResponse, _abc.Awaitable[_databases_pb2.ListDatabasesResponse]]:
-        """Returns the databases that the caller may use, in the order of their names. Without RIGHT_READ they have no
-        definitions, and without RIGHT_MONITOR there are none.
+        """Returns the databases that the caller may use, sorted by name. Definitions are included only for callers with
+        RIGHT_READ. The list is empty for callers with neither RIGHT_READ nor RIGHT_MONITOR.
         """
 
     @_abc_1.abstractmethod
@@ -130,8 +130,8 @@ class DatabasesServicer(metaclass=_abc_1.ABCMeta):
         request: _databases_pb2.AlterSchemaRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_databases_pb2.Database, _abc.Awaitable[_databases_pb2.Database]]:
-        """Changes record clusters, classes, properties and indexes. Applies all changes or none. If a new index has more than
-        2,000 records, it is not ready yet when the call returns: see IndexDefinition.build.
+        """Atomically changes record clusters, classes, properties and indexes. A new index on more than 2,000 records is
+        built in the background after the call returns: see IndexDefinition.build.
         """
 
     @_abc_1.abstractmethod
@@ -140,6 +140,6 @@ class DatabasesServicer(metaclass=_abc_1.ABCMeta):
         request: _databases_pb2.PublishDatabaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_databases_pb2.Database, _abc.Awaitable[_databases_pb2.Database]]:
-        """Ends an import, so that clients can use the database."""
+        """Completes an import, and makes the database available to clients."""
 
 def add_DatabasesServicer_to_server(servicer: DatabasesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

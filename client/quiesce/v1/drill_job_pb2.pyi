@@ -21,8 +21,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class DrillReport(_message.Message):
-    """What only the job of a restore drill has. The job succeeds if it verifies its snapshot.
-    Its steps: choose, start, restore, count, assert, stop, check, record, prove, replay, clean.
+    """The details of a restore drill job. The job succeeds if the snapshot passes verification. Its steps are: choose,
+    start, restore, count, assert, stop, check, record, prove, replay, clean.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -43,13 +43,14 @@ class DrillReport(_message.Message):
     """Size of the snapshot's pages before compression."""
     index_entries: _builtins.int
     links: _builtins.int
-    """Links to existing records, and links to missing ones."""
+    """The number of links to existing records."""
     dangling_links: _builtins.int
+    """The number of links to missing records."""
     proven_from_snapshot_id: _builtins.str
-    """With continuous backup: this earlier snapshot and the changes after it have given the snapshot of the drill."""
+    """With continuous backup, the earlier snapshot from which replaying the archive reproduced the tested snapshot."""
     @_builtins.property
     def assertions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assertion]:
-        """Only stored. Answers leave them out, because a query may quote records."""
+        """Stored with the job but omitted from responses, because a query may contain record data."""
 
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___DrillPart]:
@@ -57,7 +58,7 @@ class DrillReport(_message.Message):
 
     @_builtins.property
     def restored_end(self) -> _recovery_target_pb2.ResolvedTarget:
-        """With continuous backup: the end of the archive, which the drill has also restored."""
+        """With continuous backup, the end of the archive, which the drill also restored."""
 
     def __init__(
         self,
@@ -105,8 +106,8 @@ Global___DrillPart: _TypeAlias = DrillPart  # noqa: Y015
 
 @_typing.final
 class Assertion(_message.Message):
-    """A query that a drill runs on the restored data. The drill fails unless it returns at least one row, and nothing but
-    the value true. Callers with RIGHT_MONITOR see the query and whether it is true, but no other values.
+    """A query that a drill runs on the restored data. It must return at least one row, and every value must be true, or
+    the drill fails. Callers with RIGHT_MONITOR can see the query and whether it passed, but no other values.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -29,18 +29,20 @@ class RunDrillRequest(_message.Message):
     ASSERTIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the main repository."""
+    """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
+    configured there are rejected. If empty, the main repository is used.
+    """
     snapshot_id: _builtins.str
-    """Empty: the newest snapshot."""
+    """The snapshot to test. Defaults to the newest snapshot."""
     policy: _builtins.str
-    """Test the newest snapshot of this policy. Leave `repository` and `snapshot_id` empty. The result counts for the
-    policy.
+    """Test this policy's newest snapshot, and record the result for the policy. Leave `repository` and `snapshot_id`
+    empty.
     """
     request_id: _builtins.str
-    """Only without `policy`. As in `CreateBackupRequest`."""
+    """An idempotency key, as in `CreateBackupRequest`. Cannot be combined with `policy`."""
     @_builtins.property
     def assertions(self) -> _containers.RepeatedCompositeFieldContainer[_drill_job_pb2.Assertion]:
-        """Only without `policy`, which has its own. Each one needs RIGHT_READ in its database."""
+        """Each assertion requires RIGHT_READ on its database. Cannot be combined with `policy`, which defines its own."""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ if _version_not_supported:
 
 class DrillsStub:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -46,7 +46,7 @@ class DrillsStub:
 
 class DrillsServicer:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def Run(self, request, context):
@@ -75,7 +75,7 @@ def add_DrillsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Drills:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

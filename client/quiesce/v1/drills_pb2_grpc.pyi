@@ -29,7 +29,7 @@ GRPC_VERSION: str
 
 class DrillsStub:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -44,7 +44,7 @@ class DrillsStub:
 @_typing.type_check_only
 class DrillsAsyncStub(DrillsStub):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -55,7 +55,7 @@ class DrillsAsyncStub(DrillsStub):
 
 class DrillsServicer(metaclass=_abc_1.ABCMeta):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod

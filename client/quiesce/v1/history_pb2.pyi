@@ -23,7 +23,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class StatementSummary(_message.Message):
-    """What a statement or a transaction has changed in one database. It has no values of records, and no SQL text."""
+    """A summary of what a statement or transaction changed in one database. It contains no record values and no SQL text."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -45,37 +45,39 @@ class StatementSummary(_message.Message):
     FIELDS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     user: _builtins.str
-    """Empty: the cluster has no users."""
+    """Empty if the cluster has no users."""
     database: _builtins.str
     """The name of the database after the statement."""
     first_ms: _builtins.int
     last_ms: _builtins.int
     created: _builtins.int
-    """Numbers of records. A record counts once for each write that has changed it."""
+    """Record counts. A record is counted once for each write that changed it."""
     updated: _builtins.int
     deleted: _builtins.int
     more_classes: _builtins.int
     changes_schema: _builtins.bool
-    """It has changed the definition, the name or the existence of the database."""
+    """Whether the statement created, altered, renamed or dropped the database."""
     drops_records: _builtins.bool
-    """It has dropped the database, or record clusters. `classes` has their classes, but their records are not counted."""
+    """Whether the statement dropped the database or any record clusters. The affected classes are listed in `classes`,
+    but the dropped records are not counted.
+    """
     description: _builtins.str
-    """Only GetHistory sets these two, because they need RIGHT_READ. For people: what the statement has done, such as
-    "updated 3 Item (price)".
+    """A human-readable summary, such as "updated 3 Item (price)". Only GetHistory sets `description` and `fields`,
+    because they require RIGHT_READ.
     """
     @_builtins.property
     def first(self) -> _changes_pb2.ChangePosition:
-        """Its first write and its last one. The times are Unix milliseconds."""
+        """The positions and times of the statement's first and last writes. The times are Unix milliseconds."""
 
     @_builtins.property
     def last(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The 10 classes with the most changed records, and the number of the others."""
+        """The 10 classes with the most changed records. `more_classes` counts the remaining classes."""
 
     @_builtins.property
     def fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The changed fields that `description` names, such as "Item.price"."""
+        """The changed fields that `description` mentions, such as "Item.price"."""
 
     def __init__(
         self,
@@ -107,7 +109,7 @@ Global___StatementSummary: _TypeAlias = StatementSummary  # noqa: Y015
 
 @_typing.final
 class GetHistoryRequest(_message.Message):
-    """Empty and zero values select everything."""
+    """Filters that are empty or zero match everything."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -122,24 +124,26 @@ class GetHistoryRequest(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the main repository."""
+    """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
+    configured there are rejected. If empty, the main repository is used.
+    """
     database: _builtins.str
     """The name that the database had at the time."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     since_ms: _builtins.int
     """Unix milliseconds."""
     until_ms: _builtins.int
     user: _builtins.str
     class_name: _builtins.str
-    """Only statements that have changed records of this class. Sub-classes do not count."""
+    """Return only statements that changed records of this class, not including its subclasses."""
     min_records: _builtins.int
-    """Only statements that have changed at least so many records."""
+    """Return only statements that changed at least this many records."""
     limit: _builtins.int
-    """The newest so many, at most 10,000. 0: 20."""
+    """The maximum number of results, starting with the newest. Defaults to 20, and cannot exceed 10,000."""
     @_builtins.property
     def record(self) -> _records_pb2.RecordId:
-        """Return the versions of this record, and no statements. It takes neither `class_name` nor `min_records`."""
+        """Return the versions of this record instead of statements. Cannot be combined with `class_name` or `min_records`."""
 
     def __init__(
         self,
@@ -172,7 +176,7 @@ class GetHistoryResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
-    """There are earlier ones. Ask again with `until_ms`."""
+    """Whether older results exist. To fetch them, repeat the request with `until_ms`."""
     @_builtins.property
     def statements(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatementSummary]:
         """Newest first."""
@@ -181,7 +185,7 @@ class GetHistoryResponse(_message.Message):
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordVersion]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For people: which times the archive lacks."""
+        """Human-readable warnings about periods that are missing from the archive."""
 
     def __init__(
         self,
@@ -201,7 +205,7 @@ Global___GetHistoryResponse: _TypeAlias = GetHistoryResponse  # noqa: Y015
 
 @_typing.final
 class RecordVersion(_message.Message):
-    """A state of a record, and the statement that has written it."""
+    """A version of a record, and the statement that wrote it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -213,20 +217,20 @@ class RecordVersion(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         EVENT_UNSPECIFIED: RecordVersion._Event.ValueType  # 0
         EVENT_FOUND: RecordVersion._Event.ValueType  # 1
-        """The record was like this in a snapshot, with which the history begins or continues. There is no statement."""
+        """This version comes from a snapshot at which the history starts or resumes, so it has no statement."""
         EVENT_CREATED: RecordVersion._Event.ValueType  # 2
         EVENT_UPDATED: RecordVersion._Event.ValueType  # 3
         EVENT_DELETED: RecordVersion._Event.ValueType  # 4
-        """Also together with its class or its database."""
+        """Also used when the record's class or database was dropped."""
 
     class Event(_Event, metaclass=_EventEnumTypeWrapper): ...
     EVENT_UNSPECIFIED: RecordVersion.Event.ValueType  # 0
     EVENT_FOUND: RecordVersion.Event.ValueType  # 1
-    """The record was like this in a snapshot, with which the history begins or continues. There is no statement."""
+    """This version comes from a snapshot at which the history starts or resumes, so it has no statement."""
     EVENT_CREATED: RecordVersion.Event.ValueType  # 2
     EVENT_UPDATED: RecordVersion.Event.ValueType  # 3
     EVENT_DELETED: RecordVersion.Event.ValueType  # 4
-    """Also together with its class or its database."""
+    """Also used when the record's class or database was dropped."""
 
     EVENT_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
@@ -243,17 +247,17 @@ class RecordVersion(_message.Message):
     statement_id: _builtins.int
     user: _builtins.str
     version: _builtins.int
-    """0: the record is deleted."""
+    """0 if the record is deleted."""
     more_fields: _builtins.int
     body: _builtins.str
-    """The body of a document with at most 8 KiB. Otherwise empty: read the record at `position`.
-    It is text also in JSON, because a number may have more digits than a JSON parser keeps.
+    """The document body if it is at most 8 KiB. Otherwise it is empty, and you can read the record at `position`. It is
+    a string even in JSON output, because a JSON parser might lose the precision of long numbers.
     """
     @_builtins.property
     def position(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldChange]:
-        """The first 20 fields that differ from the version before, and the number of the others."""
+        """The first 20 fields that differ from the previous version. `more_fields` counts the remaining fields."""
 
     def __init__(
         self,
@@ -278,7 +282,7 @@ Global___RecordVersion: _TypeAlias = RecordVersion  # noqa: Y015
 
 @_typing.final
 class FieldChange(_message.Message):
-    """A top-level field with two values."""
+    """The old and new values of a top-level field."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -287,7 +291,7 @@ class FieldChange(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     before: _builtins.str
-    """As JSON. Long values are cut, and end with `…`. Empty: the field is missing."""
+    """The value as JSON, or empty if the field is absent. Long values are truncated, and end with `…`."""
     after: _builtins.str
     def __init__(
         self,

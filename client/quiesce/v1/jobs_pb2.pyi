@@ -32,7 +32,7 @@ class _JobKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobKind.Value
     JOB_KIND_UNSPECIFIED: _JobKind.ValueType  # 0
     JOB_KIND_BACKUP: _JobKind.ValueType  # 1
     JOB_KIND_RECOVERY: _JobKind.ValueType  # 2
-    """An undo is a recovery, too."""
+    """Includes undos."""
     JOB_KIND_DRILL: _JobKind.ValueType  # 3
 
 class JobKind(_JobKind, metaclass=_JobKindEnumTypeWrapper): ...
@@ -40,7 +40,7 @@ class JobKind(_JobKind, metaclass=_JobKindEnumTypeWrapper): ...
 JOB_KIND_UNSPECIFIED: JobKind.ValueType  # 0
 JOB_KIND_BACKUP: JobKind.ValueType  # 1
 JOB_KIND_RECOVERY: JobKind.ValueType  # 2
-"""An undo is a recovery, too."""
+"""Includes undos."""
 JOB_KIND_DRILL: JobKind.ValueType  # 3
 Global___JobKind: _TypeAlias = JobKind  # noqa: Y015
 
@@ -53,7 +53,7 @@ class _JobStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobState.Val
     JOB_STATE_UNSPECIFIED: _JobState.ValueType  # 0
     JOB_STATE_RUNNING: _JobState.ValueType  # 1
     JOB_STATE_SUCCEEDED: _JobState.ValueType  # 2
-    """This and the next two states are final: the job never changes again."""
+    """SUCCEEDED, FAILED and CANCELLED are final: the job never changes again."""
     JOB_STATE_FAILED: _JobState.ValueType  # 3
     JOB_STATE_CANCELLED: _JobState.ValueType  # 4
 
@@ -62,7 +62,7 @@ class JobState(_JobState, metaclass=_JobStateEnumTypeWrapper): ...
 JOB_STATE_UNSPECIFIED: JobState.ValueType  # 0
 JOB_STATE_RUNNING: JobState.ValueType  # 1
 JOB_STATE_SUCCEEDED: JobState.ValueType  # 2
-"""This and the next two states are final: the job never changes again."""
+"""SUCCEEDED, FAILED and CANCELLED are final: the job never changes again."""
 JOB_STATE_FAILED: JobState.ValueType  # 3
 JOB_STATE_CANCELLED: JobState.ValueType  # 4
 Global___JobState: _TypeAlias = JobState  # noqa: Y015
@@ -94,37 +94,41 @@ class Job(_message.Message):
     RECOVERY_FIELD_NUMBER: _builtins.int
     DRILL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Empty in the dry run of a recovery."""
+    """Empty for a recovery dry run."""
     state: Global___JobState.ValueType
     step: _builtins.str
-    """What a backup or a restore drill waits for; `done` after the end. A client must accept steps that it does not know."""
+    """The current step of a backup or restore drill, or `done` when it has finished. Clients must tolerate unknown
+    steps.
+    """
     kind: Global___JobKind.ValueType
     repository: _builtins.str
-    """The snapshot that a backup makes or a restore drill tests. Each attempt of a backup has a new snapshot id."""
+    """The location of the snapshot that a backup creates or a restore drill tests."""
     snapshot_id: _builtins.str
+    """The id of that snapshot. Each backup attempt uses a new id."""
     started_ms: _builtins.int
     """Unix milliseconds. `ended_ms` is 0 while the job runs."""
     ended_ms: _builtins.int
     policy: _builtins.str
-    """The policy that started the job. Empty: a manual job."""
+    """The policy that started the job. Empty for a manual job."""
     user: _builtins.str
-    """Who has started a recovery. Empty: the cluster has no users."""
+    """The user who started the recovery. Empty if the cluster has no users."""
     attempts: _builtins.int
-    """1, and one more each time that the job has started again, such as after a takeover."""
+    """The number of times that the job was started, including restarts, for example after a coordinator takeover."""
     cancelling: _builtins.bool
-    """The job was asked to end."""
+    """Whether cancellation was requested."""
     request_id: _builtins.str
-    """The id that the caller gave its request, and a digest of the request. Answers leave the digest out."""
+    """The idempotency key that the caller supplied."""
     request_digest: _builtins.bytes
+    """A digest of the request. Omitted from responses."""
     @_builtins.property
     def error(self) -> Global___JobError:
-        """Only with FAILED and CANCELLED. The error of a recovery says whether anything was changed."""
+        """Set only in the FAILED and CANCELLED states. For a recovery, the error states whether anything was changed."""
 
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]: ...
     @_builtins.property
     def progress(self) -> Global___StepProgress:
-        """How far the current step is. Missing if the step does not count its work, and after the end."""
+        """The progress of the current step. Unset if the step does not report progress, or the job has finished."""
 
     @_builtins.property
     def backup(self) -> _backup_job_pb2.BackupReport: ...
@@ -168,7 +172,7 @@ Global___Job: _TypeAlias = Job  # noqa: Y015
 
 @_typing.final
 class JobError(_message.Message):
-    """The error with which a job has failed."""
+    """The error that caused a job to fail."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -199,7 +203,7 @@ class JobError(_message.Message):
     reason: _builtins.str
     message: _builtins.str
     shows_records: _builtins.bool
-    """It may quote values of records. Then callers without RIGHT_READ get only the fields that have names and ids."""
+    """Whether the error may contain record values. If so, callers without RIGHT_READ get only the name and id fields."""
     @_builtins.property
     def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -229,7 +233,7 @@ class JobEvent(_message.Message):
     """Unix milliseconds."""
     step: _builtins.str
     text: _builtins.str
-    """For people."""
+    """A human-readable description."""
     def __init__(
         self,
         *,
@@ -247,8 +251,8 @@ Global___JobEvent: _TypeAlias = JobEvent  # noqa: Y015
 
 @_typing.final
 class JobProgress(_message.Message):
-    """A message in the stream of a job. One is sent for each new step and each new event. Within a step, one is sent when
-    the percentage has changed, but at most once a second, and every 10 seconds while the job reports the same percentage.
+    """A progress update for a job. One is sent for each new step and each new event. Within a step, updates are sent when
+    the percentage changes (at most once a second), or every 10 seconds while the job reports the same percentage.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -260,24 +264,26 @@ class JobProgress(_message.Message):
     JOB_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
-    """Empty in the dry run of a recovery."""
+    """Empty for a recovery dry run."""
     step: _builtins.str
-    """What the job does now, or `done`. A client must accept steps that it does not know."""
+    """The current step, or `done`. Clients must tolerate unknown steps."""
     @_builtins.property
     def progress(self) -> Global___StepProgress:
-        """Missing if the step does not count its work."""
+        """Unset if the step does not report progress."""
 
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]:
-        """The events that no earlier message of this stream has reported."""
+        """The events that have not been sent on this stream yet."""
 
     @_builtins.property
     def job(self) -> Global___Job:
-        """The job, only in the first and the last message. It lacks `events` and `backup.clients.timeline`; Jobs.Get has both."""
+        """Set only in the first and last messages. It omits `events` and `backup.clients.timeline`; use Jobs.Get to fetch
+        them.
+        """
 
     @_builtins.property
     def changes(self) -> _recovery_job_pb2.PartChanges:
-        """Only in the dry run of a recovery, and only for callers with RIGHT_READ. Such a message has no other field."""
+        """The planned changes of a recovery dry run, for callers with RIGHT_READ. If this field is set, no other field is."""
 
     def __init__(
         self,
@@ -299,7 +305,7 @@ Global___JobProgress: _TypeAlias = JobProgress  # noqa: Y015
 
 @_typing.final
 class StepProgress(_message.Message):
-    """How far one step of a job is. A backup spends nearly all of its time in the step `snapshot`."""
+    """The progress of one job step. A backup spends nearly all of its time in the `snapshot` step."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -313,17 +319,19 @@ class StepProgress(_message.Message):
     percent: _builtins.int
     """0 to 100. It stays 0 if `total` is unknown."""
     remaining_ms: _builtins.int
-    """An estimate from the rate of the last 30 seconds. Missing while there is no rate, or no `total`."""
+    """The estimated time remaining, based on the last 30 seconds. Unset while the rate or `total` is unknown."""
     done: _builtins.int
     total: _builtins.int
-    """0: unknown."""
+    """0 if unknown."""
     unit: _builtins.str
-    """What `done` and `total` count: `pages`, `packs`, `records` or `entries`. Empty: the step counts nothing."""
+    """The unit of `done` and `total`: `pages`, `packs`, `records` or `entries`. Empty if the step does not count its
+    work.
+    """
     uploaded_bytes: _builtins.int
     """Only for a backup: the bytes that this attempt has uploaded so far."""
     @_builtins.property
     def repository_wait(self) -> _node_pb2.RepositoryWait:
-        """Set while a request to the repository fails, or has been running for some seconds."""
+        """Set while a repository request is failing, or has been pending for several seconds."""
 
     def __init__(
         self,
@@ -355,9 +363,9 @@ class JobRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum message size in bytes. Defaults to 4 MiB."""
     kind: Global___JobKind.ValueType
-    """Not set: any kind."""
+    """The expected kind of job. If unset, any kind matches."""
     def __init__(
         self,
         *,
@@ -382,13 +390,13 @@ class ListJobsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
-    """Maximum number of jobs, in all pages together. 0: all."""
+    """The maximum number of jobs across all pages, or 0 for no limit."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     kind: Global___JobKind.ValueType
-    """Not set: all kinds."""
+    """Return only jobs of this kind. If unset, return all kinds."""
     def __init__(
         self,
         *,
@@ -412,7 +420,7 @@ class ListJobsResponse(_message.Message):
     JOBS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Job]: ...
     def __init__(

@@ -26,15 +26,15 @@ if _version_not_supported:
 
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
-    most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
+    are limited to 4 MiB, unless the request allows more. All calls are safe to retry.
 
-    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
-    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
-    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
+    You can send any coordinator call to any coordinator. Calls that need the leading coordinator are forwarded to it
+    with the caller's token. During a takeover, a call waits until its deadline, or for 30 seconds if it has none. It
+    then fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
-    Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
-    records in errors.
+    Callers see only recoveries of databases that they can access. Without RIGHT_READ, `where` and any record values in
+    errors are hidden.
     """
 
     def __init__(self, channel):
@@ -66,32 +66,32 @@ class JobsStub:
 
 
 class JobsServicer:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
-    most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
+    are limited to 4 MiB, unless the request allows more. All calls are safe to retry.
 
-    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
-    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
-    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
+    You can send any coordinator call to any coordinator. Calls that need the leading coordinator are forwarded to it
+    with the caller's token. During a takeover, a call waits until its deadline, or for 30 seconds if it has none. It
+    then fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
-    Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
-    records in errors.
+    Callers see only recoveries of databases that they can access. Without RIGHT_READ, `where` and any record values in
+    errors are hidden.
     """
 
     def Watch(self, request, context):
         """Follows a job from its current state to its end. The last message contains the job in its final state. After
         SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
-        If another coordinator takes the job over, the stream begins again with the job's current state and all its events.
-        If the coordinator that you have called fails, the stream ends with UNAVAILABLE. The job still runs, so follow it
-        at another coordinator.
+        If another coordinator takes over the job, the stream restarts with the job's current state and all its events.
+        If the coordinator that you called fails, the stream ends with UNAVAILABLE. The job keeps running, so call Watch
+        on another coordinator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancels a job, and answers after it has ended. It may still succeed. A backup also needs RIGHT_BACKUP, and a
-        recovery RIGHT_RESTORE. Callers cannot cancel a restore drill.
+        """Cancels a job, and returns once it has stopped. The job may still succeed. Cancelling a backup also requires
+        RIGHT_BACKUP, and cancelling a recovery requires RIGHT_RESTORE. Restore drills cannot be cancelled.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -105,7 +105,7 @@ class JobsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Returns the jobs, newest first: those that run, and the last 1,000 backups, 100 recoveries and 200 restore drills.
+        """Returns all running jobs, plus the last 1,000 backups, 100 recoveries and 200 restore drills, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -143,15 +143,15 @@ def add_JobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Jobs:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
-    most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
+    are limited to 4 MiB, unless the request allows more. All calls are safe to retry.
 
-    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
-    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
-    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
+    You can send any coordinator call to any coordinator. Calls that need the leading coordinator are forwarded to it
+    with the caller's token. During a takeover, a call waits until its deadline, or for 30 seconds if it has none. It
+    then fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
-    Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
-    records in errors.
+    Callers see only recoveries of databases that they can access. Without RIGHT_READ, `where` and any record values in
+    errors are hidden.
     """
 
     @staticmethod

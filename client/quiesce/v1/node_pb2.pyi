@@ -47,29 +47,33 @@ class _ServingStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ServingS
     DESCRIPTOR: _descriptor.EnumDescriptor
     SERVING_STATE_UNSPECIFIED: _ServingState.ValueType  # 0
     SERVING_STATE_SERVING: _ServingState.ValueType  # 1
-    """Serves clients."""
+    """The node is serving clients."""
     SERVING_STATE_DRAINING: _ServingState.ValueType  # 2
-    """Is being drained: running calls finish, new calls are refused. A soft drain leaves this state at once."""
+    """Running calls are finishing, and new calls are rejected. A soft drain leaves this state immediately."""
     SERVING_STATE_DRAINED: _ServingState.ValueType  # 3
-    """Is drained: no calls run. After a soft drain, calls still run and are answered, but clients should use other nodes."""
+    """No calls are running. After a soft drain, the node still serves calls, but clients should use other nodes."""
     SERVING_STATE_CATCHING_UP: _ServingState.ValueType  # 4
-    """No longer drained, but behind the log. It serves after it has caught up. After a soft drain, it answers meanwhile."""
+    """The node is no longer drained, and resumes serving once it has caught up with the log. After a soft drain, it
+    keeps responding in the meantime.
+    """
     SERVING_STATE_AWAITING_RESTORE: _ServingState.ValueType  # 5
-    """Waits for a restore."""
+    """The node is waiting for a restore."""
 
 class ServingState(_ServingState, metaclass=_ServingStateEnumTypeWrapper): ...
 
 SERVING_STATE_UNSPECIFIED: ServingState.ValueType  # 0
 SERVING_STATE_SERVING: ServingState.ValueType  # 1
-"""Serves clients."""
+"""The node is serving clients."""
 SERVING_STATE_DRAINING: ServingState.ValueType  # 2
-"""Is being drained: running calls finish, new calls are refused. A soft drain leaves this state at once."""
+"""Running calls are finishing, and new calls are rejected. A soft drain leaves this state immediately."""
 SERVING_STATE_DRAINED: ServingState.ValueType  # 3
-"""Is drained: no calls run. After a soft drain, calls still run and are answered, but clients should use other nodes."""
+"""No calls are running. After a soft drain, the node still serves calls, but clients should use other nodes."""
 SERVING_STATE_CATCHING_UP: ServingState.ValueType  # 4
-"""No longer drained, but behind the log. It serves after it has caught up. After a soft drain, it answers meanwhile."""
+"""The node is no longer drained, and resumes serving once it has caught up with the log. After a soft drain, it
+keeps responding in the meantime.
+"""
 SERVING_STATE_AWAITING_RESTORE: ServingState.ValueType  # 5
-"""Waits for a restore."""
+"""The node is waiting for a restore."""
 Global___ServingState: _TypeAlias = ServingState  # noqa: Y015
 
 class _RestoreStep:
@@ -80,26 +84,26 @@ class _RestoreStepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RestoreSt
     DESCRIPTOR: _descriptor.EnumDescriptor
     RESTORE_STEP_UNSPECIFIED: _RestoreStep.ValueType  # 0
     RESTORE_STEP_LOAD: _RestoreStep.ValueType  # 1
-    """The records are loaded: `pages_done` of `pages_total`."""
+    """Loading records. Progress is `pages_done` out of `pages_total`."""
     RESTORE_STEP_INDEX: _RestoreStep.ValueType  # 2
-    """The indexes are built: `index_entries` so far."""
+    """Building indexes. Progress is reported in `index_entries`."""
     RESTORE_STEP_CHECK: _RestoreStep.ValueType  # 3
-    """The store is read back, and compared with the snapshot: `records_checked` of `records`."""
+    """Reading the store back and comparing it with the snapshot. Progress is `records_checked` out of `records`."""
     RESTORE_STEP_COPY: _RestoreStep.ValueType  # 4
-    """Only if one machine gets several nodes: the store is copied to node `node_id`."""
+    """Copying the store to node `node_id`. Used only when several nodes are restored on one machine."""
 
 class RestoreStep(_RestoreStep, metaclass=_RestoreStepEnumTypeWrapper):
-    """The steps of a restore, in their order."""
+    """The steps of a restore, in order."""
 
 RESTORE_STEP_UNSPECIFIED: RestoreStep.ValueType  # 0
 RESTORE_STEP_LOAD: RestoreStep.ValueType  # 1
-"""The records are loaded: `pages_done` of `pages_total`."""
+"""Loading records. Progress is `pages_done` out of `pages_total`."""
 RESTORE_STEP_INDEX: RestoreStep.ValueType  # 2
-"""The indexes are built: `index_entries` so far."""
+"""Building indexes. Progress is reported in `index_entries`."""
 RESTORE_STEP_CHECK: RestoreStep.ValueType  # 3
-"""The store is read back, and compared with the snapshot: `records_checked` of `records`."""
+"""Reading the store back and comparing it with the snapshot. Progress is `records_checked` out of `records`."""
 RESTORE_STEP_COPY: RestoreStep.ValueType  # 4
-"""Only if one machine gets several nodes: the store is copied to node `node_id`."""
+"""Copying the store to node `node_id`. Used only when several nodes are restored on one machine."""
 Global___RestoreStep: _TypeAlias = RestoreStep  # noqa: Y015
 
 @_typing.final
@@ -161,13 +165,13 @@ class NodeStatus(_message.Message):
     REPAIR_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
-    """Empty: the node waits for a restore, or for the other initial members."""
+    """Empty while the node is waiting for a restore, or for the other initial members."""
     address: _builtins.str
     role: Global___NodeRole.ValueType
     serving: Global___ServingState.ValueType
     term: _builtins.int
     leader_id: _builtins.int
-    """0: no leader is known."""
+    """0 if no leader is known."""
     commit_index: _builtins.int
     applied_index: _builtins.int
     first_log_index: _builtins.int
@@ -176,30 +180,30 @@ class NodeStatus(_message.Message):
     """Log time in Unix milliseconds."""
     version: _builtins.str
     certificate_expires_ms: _builtins.int
-    """When the certificate of this node expires. 0: it has none."""
+    """When this node's certificate expires, or 0 if it has none."""
     authority_expires_ms: _builtins.int
-    """When the first of the authorities in the chain of that certificate expires. 0: not known."""
+    """The earliest expiry time of the CA certificates in the node's certificate chain, or 0 if unknown."""
     certificate_name: _builtins.str
-    """The common name in that certificate."""
+    """The common name in the node's certificate."""
     sas_token_expires_ms: _builtins.int
-    """When the shared access signature expires with which this node uses Azure. 0: it has none, or that is not known."""
+    """When this node's Azure shared access signature (SAS) expires, or 0 if it has none or the time is unknown."""
     supported_level: _builtins.int
     """The highest level that this node supports."""
     clock_ms: _builtins.int
-    """The clock of this node when it answered, in Unix milliseconds."""
+    """The node's clock at the time of the response, in Unix milliseconds."""
     cluster_name: _builtins.str
-    """Empty: a node without a configured name that waits for a restore."""
+    """Empty if the node is waiting for a restore, and no cluster name is configured."""
     long_reads: _builtins.int
-    """The scans and views that have been open on this node for more than a moment."""
+    """The number of long-running scans and views on this node."""
     staging: _builtins.bool
-    """Only while the node waits for a restore: it is configured for a staging cluster."""
+    """Whether the node is configured for a staging cluster. Set only while it is waiting for a restore."""
     @_builtins.property
     def lease(self) -> Global___ReplicaLease: ...
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
     def checkpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Epochs whose checkpoints are on this node."""
+        """The lease epochs for which this node stores a checkpoint."""
 
     @_builtins.property
     def state_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateChange]: ...
@@ -211,29 +215,31 @@ class NodeStatus(_message.Message):
     def cluster_level(self) -> Global___ClusterLevel: ...
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Members that differ from the majority or are damaged, ascending. They serve no reads: their state is DRAINED."""
+        """The sorted ids of members that are damaged or differ from the majority. They are DRAINED, and serve no reads."""
 
     @_builtins.property
     def authority_fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only while the node waits for a restore: the certificate authorities that it trusts, as in a manifest."""
+        """The certificate authorities that the node trusts, as in a manifest. Set only while it is waiting for a restore."""
 
     @_builtins.property
     def prepared_cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only while the node waits for a restore: the clusters for which it was prepared, and in which it never took part."""
+        """The clusters that the node was prepared to join, but never participated in. Set only while it is waiting for a
+        restore.
+        """
 
     @_builtins.property
     def restored_by(self) -> Global___RestoreNodeRequest:
-        """The request that has restored this node, without `repository` and `protection`. Missing: there was none."""
+        """The request that restored this node, if any, without `repository` and `protection`."""
 
     @_builtins.property
     def change_log(self) -> _changes_pb2.ChangeLogStatus: ...
     @_builtins.property
     def scrub(self) -> Global___ScrubStatus:
-        """Missing: a node without data."""
+        """Unset if the node has no data."""
 
     @_builtins.property
     def state_transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateTransferStatus]:
-        """Only from the leader."""
+        """Reported only by the leader."""
 
     @_builtins.property
     def replication(self) -> _changes_pb2.Replication: ...
@@ -291,8 +297,8 @@ Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
 
 @_typing.final
 class RepairStatus(_message.Message):
-    """The comparison of a node with the other replicas, and its repairs. During a repair, a node answers every call with
-    NODE_REPAIRING.
+    """The results of comparing a node with the other replicas, and its repair history. During a repair, the node rejects
+    every call with NODE_REPAIRING.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -306,7 +312,7 @@ class RepairStatus(_message.Message):
         finished_ms: _builtins.int
         """In Unix milliseconds."""
         cause: _builtins.str
-        """What was wrong. The text contains no data."""
+        """A description of the damage. It contains no record data."""
         def __init__(
             self,
             *,
@@ -325,11 +331,11 @@ class RepairStatus(_message.Message):
     OBSTACLE_FIELD_NUMBER: _builtins.int
     STORE_REPLACED_MS_FIELD_NUMBER: _builtins.int
     compared_index: _builtins.int
-    """The log index of the last comparison since the node started. 0: none."""
+    """The log index of the last comparison since the node started, or 0 if there was none."""
     obstacle: _builtins.str
-    """Not empty: the store is damaged or has diverged, and this is why its repair has not begun."""
+    """If the store is damaged or has diverged, the reason why its repair has not started."""
     store_replaced_ms: _builtins.int
-    """When a repair last replaced the store, in Unix milliseconds. 0: never."""
+    """When a repair last replaced the store, in Unix milliseconds. 0 if never."""
     @_builtins.property
     def repairs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairStatus.Repair]:
         """The repairs of the store and of the Raft log in the last 24 hours, oldest first."""
@@ -357,7 +363,7 @@ Global___RepairStatus: _TypeAlias = RepairStatus  # noqa: Y015
 
 @_typing.final
 class StateTransferStatus(_message.Message):
-    """The leader sends its store to a node that is new, or far behind."""
+    """A state transfer, in which the leader sends its store to a node that is new or far behind."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -367,9 +373,11 @@ class StateTransferStatus(_message.Message):
     node_id: _builtins.int
     """The receiver."""
     write_limit: _builtins.int
-    """The bytes of writes that the leader accepts in a second, so that this transfer ends. 0: no limit."""
+    """The rate in bytes per second to which the leader throttles writes so that this transfer can finish, or 0 for no
+    limit.
+    """
     obstacle: _builtins.str
-    """Not empty: why the transfer does not end."""
+    """What is preventing the transfer from finishing, if anything."""
     def __init__(
         self,
         *,
@@ -387,7 +395,9 @@ Global___StateTransferStatus: _TypeAlias = StateTransferStatus  # noqa: Y015
 
 @_typing.final
 class ScrubStatus(_message.Message):
-    """The scrub reads the whole store of a node regularly, to find damage. Times are Unix milliseconds on the node's clock."""
+    """The status of the scrub, which periodically reads a node's whole store to detect damage. Times are Unix
+    milliseconds. They are based on the node's clock.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -398,17 +408,17 @@ class ScrubStatus(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     OBSTACLE_FIELD_NUMBER: _builtins.int
     period_ms: _builtins.int
-    """Damage is found within this time."""
+    """The scrub interval. Damage is detected within this time."""
     completed_ms: _builtins.int
-    """When the last pass ended that found no damage. 0: this store has had none."""
+    """When the last clean pass finished, or 0 if this store has not had one."""
     deadline_ms: _builtins.int
-    """The next pass must have ended by then. Afterwards the scrub is overdue."""
+    """The scrub is overdue if the next pass has not finished by this time."""
     started_ms: _builtins.int
-    """When the running pass began. 0: none runs."""
+    """When the current pass started, or 0 if no pass is running."""
     damage: _builtins.str
-    """Not empty: the last pass found this damage. The text contains no data."""
+    """The damage that the last pass found, if any. The description contains no record data."""
     obstacle: _builtins.str
-    """Not empty: why the pass makes no progress."""
+    """What is blocking the pass, if anything."""
     def __init__(
         self,
         *,
@@ -429,8 +439,8 @@ Global___ScrubStatus: _TypeAlias = ScrubStatus  # noqa: Y015
 
 @_typing.final
 class ClusterLevel(_message.Message):
-    """The level of a cluster says which commands may be in its log. It rises by itself when all members support the next
-    one. A node that does not support it cannot be a member.
+    """The cluster level determines which commands may appear in the log. It rises automatically when all members support
+    the next level. A node that does not support the current level cannot be a member.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -440,9 +450,9 @@ class ClusterLevel(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     version: _builtins.str
-    """The version of the leader that raised the level. Empty: the level has never risen."""
+    """The version of the leader that raised the level. Empty if the level has never risen."""
     held: _builtins.bool
-    """An operator holds the level, so that the nodes can return to the previous version."""
+    """Whether an operator has put the level on hold, so that the nodes can be rolled back to the previous version."""
     def __init__(
         self,
         *,
@@ -464,7 +474,7 @@ class HoldLevelRequest(_message.Message):
 
     HELD_FIELD_NUMBER: _builtins.int
     held: _builtins.bool
-    """false: the level rises again."""
+    """True holds the current level. False allows it to rise again."""
     def __init__(
         self,
         *,
@@ -492,13 +502,13 @@ class DiskLatency(_message.Message):
     path: _builtins.str
     """The data directory."""
     fsync_ms: _builtins.int
-    """The recent mean time of a write with its fsync. A larger write counts with its time for 1 MiB."""
+    """The recent mean duration of a write, including fsync. Writes larger than 1 MiB is scaled to their time per MiB."""
     pending_ms: _builtins.int
-    """How long the current write has been running. 0: none is running."""
+    """How long the current write has been running. 0 if none is running."""
     slow: _builtins.bool
     """The disk has been much slower than the disk of another node, or very slow, for some time."""
     hanging: _builtins.bool
-    """The current write has been running for so long that the node refuses reads and writes."""
+    """The current write has been running for so long that the node rejects reads and writes."""
     def __init__(
         self,
         *,
@@ -518,7 +528,7 @@ Global___DiskLatency: _TypeAlias = DiskLatency  # noqa: Y015
 
 @_typing.final
 class DiskSpace(_message.Message):
-    """Free space on the disk that has the node's data."""
+    """Free space on the node's data disk."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -530,17 +540,19 @@ class DiskSpace(_message.Message):
     HOLDERS_FIELD_NUMBER: _builtins.int
     free_bytes: _builtins.int
     reserve_bytes: _builtins.int
-    """The free space that the node keeps. Below it, the node accepts no writes, and leads only if no other node can.
-    It is `disk_reserve`, or more if a compaction needs more.
+    """The minimum free space. Below it, the node rejects writes, and is the leader only if no other node can be. It
+    equals the `disk_reserve` setting, or more if a compaction requires it.
     """
     full: _builtins.bool
     ballast_bytes: _builtins.int
-    """The size of the ballast file. 0: there is none."""
+    """The size of the ballast file. 0 if there is none."""
     dropped_bytes: _builtins.int
-    """About how many bytes of dropped data await their compaction."""
+    """The approximate size of dropped data that has not been compacted yet."""
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceHolder]:
-        """What keeps dropped data on the disk, or any old tables on a full disk. At most ten, checkpoints first."""
+        """Up to ten checkpoints and views that keep dropped data on disk, checkpoints first. If the disk is full, holders
+        of any obsolete table files are included.
+        """
 
     def __init__(
         self,
@@ -562,7 +574,7 @@ Global___DiskSpace: _TypeAlias = DiskSpace  # noqa: Y015
 
 @_typing.final
 class SpaceHolder(_message.Message):
-    """A view or a checkpoint that keeps tables which the store no longer needs."""
+    """A view or checkpoint that prevents obsolete table files from being deleted."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -599,7 +611,7 @@ class SpaceHolder(_message.Message):
     age_ms: _builtins.int
     """How long a view has been open."""
     bytes: _builtins.int
-    """About how many bytes it keeps. Other holders may keep the same bytes."""
+    """The approximate number of bytes held. Several holders may share the same bytes."""
     def __init__(
         self,
         *,
@@ -638,7 +650,7 @@ class ReleaseSpaceResponse(_message.Message):
     VIEWS_FIELD_NUMBER: _builtins.int
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
     views: _builtins.int
-    """How many views were ended, and how many checkpoints were removed."""
+    """The number of views that were closed, and the number of checkpoints that were deleted."""
     checkpoints: _builtins.int
     def __init__(
         self,
@@ -656,7 +668,7 @@ Global___ReleaseSpaceResponse: _TypeAlias = ReleaseSpaceResponse  # noqa: Y015
 
 @_typing.final
 class StateChange(_message.Message):
-    """A change of the serving state, for people."""
+    """A change of the serving state, for display."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -705,11 +717,11 @@ class Member(_message.Message):
     backup_priority: _builtins.int
     """Backups prefer the node with the greatest value. Default: 0."""
     learner: _builtins.bool
-    """Receives the log and serves reads, but has no vote."""
+    """Whether the node is a learner, which receives the log and serves reads, but does not vote."""
     nobackup: _builtins.bool
-    """Backups never choose this node. `nobackup` and `backup_priority` are set only in the node's own answers."""
+    """If true, backups never use this node. Each node reports `nobackup` and `backup_priority` only for itself."""
     internal_port: _builtins.int
-    """The port for the other nodes. Only in answers; 0: not known."""
+    """The port for peer traffic, or 0 if unknown. Set only in responses."""
     def __init__(
         self,
         *,
@@ -759,9 +771,9 @@ class WatchDrainRequest(_message.Message):
     DRAINED_NODE_ID_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     drained_node_id: _builtins.int
-    """The drained node that the caller knows. 0: none."""
+    """The node that the caller believes to be drained, or 0 for none."""
     wait_ms: _builtins.int
-    """The longest wait, at most 10 s. 0: answer at once."""
+    """The maximum time to wait, up to 10 s. If 0, the call returns immediately."""
     def __init__(
         self,
         *,
@@ -795,36 +807,36 @@ class MemberList(_message.Message):
     PRIMARY_ID_FIELD_NUMBER: _builtins.int
     REPLACEMENTS_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
-    """0: no leader is known."""
+    """0 if no leader is known."""
     cluster_id: _builtins.str
-    """Random. It changes with each restore, salvage and new installation."""
+    """A random id, which changes with each restore, salvage and new installation."""
     drained_node_id: _builtins.int
-    """Send new calls to other nodes than this one. 0: no node is drained."""
+    """The drained node, which clients should avoid for new calls, or 0 if no node is drained."""
     applied_index: _builtins.int
-    """The log index at which `drained_node_id` was read. Of two answers, the one with the greater index is right.
-    0: from a version that does not report the drained node.
+    """The log index at which `drained_node_id` was read. If two responses disagree, trust the one with the higher
+    index. 0 if the server version does not report the drained node.
     """
     cluster_name: _builtins.str
     """The name that the operator chose."""
     standby: _builtins.bool
-    """The cluster is a standby, so the index of an ancestor still advances."""
+    """Whether the cluster is a standby. If so, the `index` of its ancestor is still advancing."""
     demoted: _builtins.bool
-    """The cluster was a primary, and refuses writes."""
+    """The cluster was a primary, and rejects writes."""
     successor_id: _builtins.str
-    """The promoted standby that has replaced this cluster. Empty: none is known."""
+    """The promoted standby that replaced this cluster. Empty if none is known."""
     primary_id: _builtins.str
-    """Only for a standby that is not for staging: the cluster that it follows."""
+    """The cluster that this standby follows. Not set for a staging standby."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
     def removed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ids of removed nodes, ascending."""
+        """Ids of removed nodes, in ascending order."""
 
     @_builtins.property
     def level(self) -> Global___ClusterLevel: ...
     @_builtins.property
     def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterAncestor]:
-        """The clusters from which this one was restored or salvaged, the nearest first."""
+        """The clusters from which this cluster was restored or salvaged, most recent first."""
 
     @_builtins.property
     def replacements(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeReplacement]:
@@ -866,7 +878,7 @@ class NodeReplacement(_message.Message):
     node_id: _builtins.int
     """The node that was removed."""
     successor_id: _builtins.int
-    """It is greater by a multiple of 1,000. So the successor may use the configuration and the certificate of the node."""
+    """The old node id plus a multiple of 1,000, which lets the successor reuse the old configuration and certificate."""
     address: _builtins.str
     """The address of the successor, as in AddNodeRequest."""
     def __init__(
@@ -894,12 +906,12 @@ class ClusterAncestor(_message.Message):
     TAKEOVER_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     index: _builtins.int
-    """The last index of its log that its successor took over."""
+    """The last index of the ancestor's log that the successor inherited."""
     end_index: _builtins.int
-    """The last index of its log that the repository had when its successor was restored. 0: unknown."""
+    """The last index of the ancestor's log in the repository when the successor was restored, or 0 if unknown."""
     @_builtins.property
     def takeover(self) -> Global___ClusterTakeover:
-        """Set if its successor was its standby, and was promoted. Not set after a restore, a salvage or a rehearsal."""
+        """Set if the successor is a promoted standby of this ancestor. Not set after a restore, a salvage or a rehearsal."""
 
     def __init__(
         self,
@@ -919,7 +931,7 @@ Global___ClusterAncestor: _TypeAlias = ClusterAncestor  # noqa: Y015
 
 @_typing.final
 class ClusterTakeover(_message.Message):
-    """Where a promoted standby left the archive of its primary."""
+    """The point in the primary's archive at which a standby was promoted."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -954,9 +966,11 @@ class AddNodeRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
-    """0: the node has no data and no id, and gets a new one. It replaces a member that has its address and does not answer."""
+    """Use 0 to assign a new id to an empty node. If an unresponsive member has the same address, the new node replaces
+    it.
+    """
     address: _builtins.str
-    """host:port at which all other nodes can reach it."""
+    """The host:port at which all other nodes can reach the new node."""
     def __init__(
         self,
         *,
@@ -998,7 +1012,9 @@ class RemoveNodeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     force: _builtins.bool
-    """Also remove a running node that the cluster needs. A majority of the remaining voters must still answer."""
+    """Remove the node even if it is running and the cluster needs it. A majority of the remaining voters must be
+    reachable.
+    """
     def __init__(
         self,
         *,
@@ -1021,7 +1037,7 @@ class ReplaceNodeRequest(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     address: _builtins.str
-    """The address of the successor. Empty: the address of the node."""
+    """The successor's address. Defaults to the address of the replaced node."""
     def __init__(
         self,
         *,
@@ -1064,7 +1080,7 @@ class TransferLeadershipRequest(_message.Message):
 
     TO_NODE_ID_FIELD_NUMBER: _builtins.int
     to_node_id: _builtins.int
-    """0: the follower with the most complete log."""
+    """The new leader. If 0, the most up-to-date follower is chosen."""
     def __init__(
         self,
         *,
@@ -1116,11 +1132,11 @@ class ReplicaLease(_message.Message):
     """Log time, in Unix milliseconds."""
     expires_ms: _builtins.int
     epoch: _builtins.int
-    """The log index at which the lease was granted. So a later lease has a higher epoch, and requests with an old epoch
-    are refused.
+    """The log index at which the lease was granted. It acts as a fencing token: later leases have higher epochs, and
+    requests with an old epoch are rejected.
     """
     keep_serving: _builtins.bool
-    """The node is not drained. The lease only determines whose checkpoint may be used, and by which job."""
+    """If true, the node is not drained. The lease only determines which job may use which node's checkpoint."""
     soft: _builtins.bool
     """As in AcquireLeaseRequest."""
     def __init__(
@@ -1156,14 +1172,14 @@ class AcquireLeaseRequest(_message.Message):
     node_id: _builtins.int
     owner: _builtins.str
     reason: _builtins.str
-    """For people."""
+    """A human-readable description."""
     ttl_ms: _builtins.int
-    """The lease ends after this time if it is not renewed. 1 s to 24 h."""
+    """The lease expires after this time unless it is renewed. Must be between 1 s and 24 h."""
     keep_serving: _builtins.bool
     """Do not drain the node. Such a lease is also granted if the cluster is degraded, because no node stops serving."""
     soft: _builtins.bool
-    """The drain of a backup: health checks fail, but the node ends no read and answers new calls. Otherwise it refuses new
-    reads, and ends running ones after its `drain_grace`.
+    """Use a soft drain, as backups do: health checks fail, but the node keeps serving running reads and new calls. If
+    false, the node rejects new reads, and cancels running reads after `drain_grace`.
     """
     def __init__(
         self,
@@ -1193,7 +1209,7 @@ class RenewLeaseRequest(_message.Message):
     epoch: _builtins.int
     ttl_ms: _builtins.int
     keep_serving: _builtins.bool
-    """The node returns to service, and the lease stays."""
+    """Return the node to service, but keep the lease."""
     def __init__(
         self,
         *,
@@ -1254,7 +1270,7 @@ class CheckpointPosition(_message.Message):
     term: _builtins.int
     index: _builtins.int
     time_ms: _builtins.int
-    """When the command was proposed, in Unix milliseconds on the clocks of a majority."""
+    """When the command was proposed, in Unix milliseconds. The time is based on the clocks of a majority of the nodes."""
     epoch: _builtins.int
     def __init__(
         self,
@@ -1282,10 +1298,12 @@ class RepositoryProtection(_message.Message):
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     LOCK_DAYS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Random, and made when the repository is created. Empty in a request: any repository with at least this protection."""
+    """A random id, generated when the repository is created. In a request, an empty id matches any repository with at
+    least this protection.
+    """
     encrypted: _builtins.bool
     lock_days: _builtins.int
-    """For how many days after its backup a snapshot cannot be deleted. 0: no locks."""
+    """The number of days for which a new snapshot is locked against deletion, or 0 if snapshots are not locked."""
     def __init__(
         self,
         *,
@@ -1303,7 +1321,7 @@ Global___RepositoryProtection: _TypeAlias = RepositoryProtection  # noqa: Y015
 
 @_typing.final
 class RepositoryWait(_message.Message):
-    """A request to a repository that has not ended yet."""
+    """A pending repository request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1314,11 +1332,11 @@ class RepositoryWait(_message.Message):
     operation: _builtins.str
     """For example "writing packs/…"."""
     elapsed_ms: _builtins.int
-    """Since the request began or, if there is a problem, since the problem began."""
+    """The time since the request started or, if there is a problem, since the problem started."""
     problem: _builtins.str
-    """The cause of an outage, for people. Empty: the request is within its deadline."""
+    """A human-readable cause of the outage. Empty while the request is within its deadline."""
     is_overdue: _builtins.bool
-    """The request is past its deadline, and cannot end by itself. A dead mount reports no error."""
+    """The request is past its deadline and cannot time out by itself, because a hung mount returns no error."""
     def __init__(
         self,
         *,
@@ -1358,15 +1376,15 @@ class RestoreNodeRequest(_message.Message):
     cluster_id: _builtins.str
     """The id of the new cluster."""
     with_users: _builtins.bool
-    """Load the users of the snapshot. All members must get the same value. Without it, the node only checks them."""
+    """Restore the users in the snapshot. If false, they are only verified. All members must receive the same value."""
     repository_name: _builtins.str
     """The coordinator's name for the repository, and the content id of the snapshot. The node only records them."""
     content_id: _builtins.str
     is_drill: _builtins.bool
-    """The restore is a drill, and is never repeated on this node. So the node does not keep its downloads."""
+    """The restore is a drill. It is never retried on this node, so the node does not keep its downloads."""
     @_builtins.property
     def protection(self) -> Global___RepositoryProtection:
-        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
+        """The node rejects a repository that does not match. If unset, the node checks only against its own key."""
 
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
@@ -1378,7 +1396,7 @@ class RestoreNodeRequest(_message.Message):
 
     @_builtins.property
     def standby(self) -> _changes_pb2.StandbySource:
-        """Set: the new cluster is a standby of this archive."""
+        """If set, the new cluster is a standby that follows this archive."""
 
     def __init__(
         self,
@@ -1406,7 +1424,7 @@ Global___RestoreNodeRequest: _TypeAlias = RestoreNodeRequest  # noqa: Y015
 
 @_typing.final
 class RestoreExclusions(_message.Message):
-    """The parts of a snapshot that a restore leaves out."""
+    """The parts of a snapshot that a restore excludes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1415,14 +1433,14 @@ class RestoreExclusions(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
     users: _builtins.bool
-    """Users, roles and tokens."""
+    """Exclude users, roles and tokens."""
     staging: _builtins.bool
-    """The duty to continue the backups of the old cluster: the new one is for staging, so its policies may stay paused."""
+    """The new cluster is for staging. It need not continue the old cluster's backups, so its policies may stay paused."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Each has the form DATABASE/INDEX."""
+        """The indexes to exclude, each as DATABASE/INDEX."""
 
     def __init__(
         self,
@@ -1442,7 +1460,7 @@ Global___RestoreExclusions: _TypeAlias = RestoreExclusions  # noqa: Y015
 
 @_typing.final
 class RestorePlan(_message.Message):
-    """What a restore into waiting nodes does about users."""
+    """How a restore into waiting nodes handles users."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1450,11 +1468,11 @@ class RestorePlan(_message.Message):
     STAGING_FIELD_NUMBER: _builtins.int
     POINT_MANIFEST_FIELD_NUMBER: _builtins.int
     with_users: _builtins.bool
-    """The new cluster gets the users of the snapshot."""
+    """Whether the users in the snapshot are restored."""
     staging: _builtins.bool
-    """The request or the configuration of a node asks for a staging cluster."""
+    """Whether the request or a node's configuration specifies a staging cluster."""
     point_manifest: _builtins.bytes
-    """Only from PlanRestore: as in RestoreProgress."""
+    """See RestoreProgress. Set only by PlanRestore."""
     def __init__(
         self,
         *,
@@ -1498,16 +1516,18 @@ class RestoreProgress(_message.Message):
     step: Global___RestoreStep.ValueType
     records_checked: _builtins.int
     failure: _builtins.str
-    """Set by the coordinator. Not empty: why this node has failed. The other nodes continue."""
+    """Why the restore failed on this node, if it did. The other nodes continue. Set by the coordinator."""
     point_manifest: _builtins.bytes
-    """Only with `until`, after the changes were read: a manifest that describes the state there, and names no objects."""
+    """A manifest that describes the state at `until`, and references no objects. Set only if the request specifies
+    `until`, once the changes have been read.
+    """
     @_builtins.property
     def repository_wait(self) -> Global___RepositoryWait:
-        """Set while a request of the node to the repository is pending."""
+        """Set while the node is waiting for a repository request."""
 
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions:
-        """What the node leaves out."""
+        """The parts of the snapshot that the node excludes."""
 
     @_builtins.property
     def plan(self) -> Global___RestorePlan:
@@ -1545,7 +1565,7 @@ class GetRequestRateRequest(_message.Message):
 
     SECONDS_FIELD_NUMBER: _builtins.int
     seconds: _builtins.int
-    """How many seconds to look back. A node remembers one hour."""
+    """The number of seconds of history to return. A node keeps one hour."""
     def __init__(
         self,
         *,
@@ -1561,9 +1581,9 @@ Global___GetRequestRateRequest: _TypeAlias = GetRequestRateRequest  # noqa: Y015
 
 @_typing.final
 class RequestRate(_message.Message):
-    """The requests that clients have sent to the service Records of one node, in each complete second, the oldest second
-    first. Both lists have the same length. They are shorter than requested if the node has started since then.
-    Each part of a combined call is one request. Refused requests and the coordinators' own requests do not count.
+    """The number of client requests to one node's Records service in each complete second, oldest first. Both lists have
+    the same length, and are shorter than requested if the node started recently. Each part of a Combine call counts as
+    one request. Rejected requests and the coordinators' own requests are not counted.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1572,7 +1592,7 @@ class RequestRate(_message.Message):
     WRITES_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
     age_ms: _builtins.int
-    """How long ago the last of these seconds ended. With it, a caller can compare nodes whose clocks differ."""
+    """How long ago the last reported second ended. Use it to align the data of nodes whose clocks differ."""
     @_builtins.property
     def reads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property

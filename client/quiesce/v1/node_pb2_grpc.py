@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class NodeStub:
-    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
-    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
+    "Leader only". Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -117,8 +117,8 @@ class NodeStub:
 
 
 class NodeServicer:
-    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
-    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
+    "Leader only". Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -132,103 +132,105 @@ class NodeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListMembers(self, request, context):
-        """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call.
+        """Returns the members and the leader's id. Any node can respond, so clients use this call to discover the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchDrain(self, request, context):
-        """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-        repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
+        """A long-polling version of ListMembers. It returns when the drained node differs from `drained_node_id`, or after
+        `wait_ms`. Call it in a loop to learn of a drain immediately. Fails with NODE_OVERLOADED if too many calls are
+        waiting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Only on the leader. Makes another node the leader, and answers when it leads.
+        """Leader only. Transfers leadership to another node, and returns once that node is the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
-        receives the log but has no vote.
+        """Leader only. Adds a node as a learner, which receives the log but does not vote. Only one membership change can
+        run at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PromoteNode(self, request, context):
-        """Gives a learner a vote, after it has caught up.
+        """Leader only. Makes a learner a voter, once it has caught up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
-        and the cluster could not lose another node afterwards.
+        """Leader only. Removes a node permanently. Its id is never reused. Fails with MEMBERSHIP_CHANGE_REFUSED if the node
+        is running, and the cluster could not tolerate a node failure without it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceNode(self, request, context):
-        """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
-        A repeated call finishes an interrupted one, and never replaces the successor.
+        """Leader only. Removes a node that is down, and adds a learner with a new id as its successor: see
+        `MemberList.replacements`. A retry completes an interrupted replacement, and never replaces the successor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeNodeAddress(self, request, context):
-        """Changes the address of a node.
+        """Leader only. Changes the address of a node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HoldLevel(self, request, context):
-        """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md.
+        """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcquireLease(self, request, context):
-        """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
-        ends, unless `keep_serving` is set.
+        """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
+        unless `keep_serving` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewLease(self, request, context):
-        """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended.
+        """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseLease(self, request, context):
-        """Only on the leader. Releases a lease. It is no error if the lease has already ended.
+        """Leader only. Releases a lease. Succeeds even if the lease has already ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseSpace(self, request, context):
-        """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`.
+        """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
+        `DiskSpace.holders`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetRequestRate(self, request, context):
-        """Returns how many requests of clients this node has served in each of the last seconds.
+        """Returns this node's recent client request counts, per second.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -321,8 +323,8 @@ def add_NodeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Node:
-    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
-    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
+    "Leader only". Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class NodeStub:
-    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
-    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
+    "Leader only". Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -41,48 +41,51 @@ class NodeStub:
     GetStatus: _grpc.UnaryUnaryMultiCallable[_node_pb2.GetStatusRequest, _node_pb2.NodeStatus]
     """Returns the state of this node."""
     ListMembers: _grpc.UnaryUnaryMultiCallable[_node_pb2.ListMembersRequest, _node_pb2.MemberList]
-    """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
+    """Returns the members and the leader's id. Any node can respond, so clients use this call to discover the leader."""
     WatchDrain: _grpc.UnaryUnaryMultiCallable[_node_pb2.WatchDrainRequest, _node_pb2.MemberList]
-    """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-    repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
+    """A long-polling version of ListMembers. It returns when the drained node differs from `drained_node_id`, or after
+    `wait_ms`. Call it in a loop to learn of a drain immediately. Fails with NODE_OVERLOADED if too many calls are
+    waiting.
     """
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]
-    """Only on the leader. Makes another node the leader, and answers when it leads."""
+    """Leader only. Transfers leadership to another node, and returns once that node is the leader."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.AddNodeRequest, _node_pb2.MemberList]
-    """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
-    receives the log but has no vote.
+    """Leader only. Adds a node as a learner, which receives the log but does not vote. Only one membership change can
+    run at a time.
     """
     PromoteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.PromoteNodeRequest, _node_pb2.MemberList]
-    """Gives a learner a vote, after it has caught up."""
+    """Leader only. Makes a learner a voter, once it has caught up."""
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.RemoveNodeRequest, _node_pb2.MemberList]
-    """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
-    and the cluster could not lose another node afterwards.
+    """Leader only. Removes a node permanently. Its id is never reused. Fails with MEMBERSHIP_CHANGE_REFUSED if the node
+    is running, and the cluster could not tolerate a node failure without it.
     """
     ReplaceNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReplaceNodeRequest, _node_pb2.MemberList]
-    """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
-    A repeated call finishes an interrupted one, and never replaces the successor.
+    """Leader only. Removes a node that is down, and adds a learner with a new id as its successor: see
+    `MemberList.replacements`. A retry completes an interrupted replacement, and never replaces the successor.
     """
     ChangeNodeAddress: _grpc.UnaryUnaryMultiCallable[_node_pb2.ChangeNodeAddressRequest, _node_pb2.MemberList]
-    """Changes the address of a node."""
+    """Leader only. Changes the address of a node."""
     HoldLevel: _grpc.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]
-    """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
+    """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
     AcquireLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]
-    """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
-    ends, unless `keep_serving` is set.
+    """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
+    unless `keep_serving` is set.
     """
     RenewLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]
-    """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
+    """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released."""
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]
-    """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
+    """Leader only. Releases a lease. Succeeds even if the lease has already ended."""
     ReleaseSpace: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]
-    """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
+    """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
+    `DiskSpace.holders`.
+    """
     GetRequestRate: _grpc.UnaryUnaryMultiCallable[_node_pb2.GetRequestRateRequest, _node_pb2.RequestRate]
-    """Returns how many requests of clients this node has served in each of the last seconds."""
+    """Returns this node's recent client request counts, per second."""
 
 @_typing.type_check_only
 class NodeAsyncStub(NodeStub):
-    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
-    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
+    "Leader only". Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -92,47 +95,50 @@ class NodeAsyncStub(NodeStub):
     GetStatus: _aio.UnaryUnaryMultiCallable[_node_pb2.GetStatusRequest, _node_pb2.NodeStatus]  # type: ignore[assignment]
     """Returns the state of this node."""
     ListMembers: _aio.UnaryUnaryMultiCallable[_node_pb2.ListMembersRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
+    """Returns the members and the leader's id. Any node can respond, so clients use this call to discover the leader."""
     WatchDrain: _aio.UnaryUnaryMultiCallable[_node_pb2.WatchDrainRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-    repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
+    """A long-polling version of ListMembers. It returns when the drained node differs from `drained_node_id`, or after
+    `wait_ms`. Call it in a loop to learn of a drain immediately. Fails with NODE_OVERLOADED if too many calls are
+    waiting.
     """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
-    """Only on the leader. Makes another node the leader, and answers when it leads."""
+    """Leader only. Transfers leadership to another node, and returns once that node is the leader."""
     AddNode: _aio.UnaryUnaryMultiCallable[_node_pb2.AddNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
-    receives the log but has no vote.
+    """Leader only. Adds a node as a learner, which receives the log but does not vote. Only one membership change can
+    run at a time.
     """
     PromoteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.PromoteNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Gives a learner a vote, after it has caught up."""
+    """Leader only. Makes a learner a voter, once it has caught up."""
     RemoveNode: _aio.UnaryUnaryMultiCallable[_node_pb2.RemoveNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
-    and the cluster could not lose another node afterwards.
+    """Leader only. Removes a node permanently. Its id is never reused. Fails with MEMBERSHIP_CHANGE_REFUSED if the node
+    is running, and the cluster could not tolerate a node failure without it.
     """
     ReplaceNode: _aio.UnaryUnaryMultiCallable[_node_pb2.ReplaceNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
-    A repeated call finishes an interrupted one, and never replaces the successor.
+    """Leader only. Removes a node that is down, and adds a learner with a new id as its successor: see
+    `MemberList.replacements`. A retry completes an interrupted replacement, and never replaces the successor.
     """
     ChangeNodeAddress: _aio.UnaryUnaryMultiCallable[_node_pb2.ChangeNodeAddressRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Changes the address of a node."""
+    """Leader only. Changes the address of a node."""
     HoldLevel: _aio.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]  # type: ignore[assignment]
-    """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
+    """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
     AcquireLease: _aio.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
-    """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
-    ends, unless `keep_serving` is set.
+    """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
+    unless `keep_serving` is set.
     """
     RenewLease: _aio.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
-    """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
+    """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released."""
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
-    """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
+    """Leader only. Releases a lease. Succeeds even if the lease has already ended."""
     ReleaseSpace: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]  # type: ignore[assignment]
-    """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
+    """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
+    `DiskSpace.holders`.
+    """
     GetRequestRate: _aio.UnaryUnaryMultiCallable[_node_pb2.GetRequestRateRequest, _node_pb2.RequestRate]  # type: ignore[assignment]
-    """Returns how many requests of clients this node has served in each of the last seconds."""
+    """Returns this node's recent client request counts, per second."""
 
 class NodeServicer(metaclass=_abc_1.ABCMeta):
-    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
-    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
+    """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
+    "Leader only". Responses are limited to 4 MiB.
 
     Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
     members, and drain a node for maintenance by acquiring a lease on it.
@@ -152,7 +158,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.ListMembersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
+        """Returns the members and the leader's id. Any node can respond, so clients use this call to discover the leader."""
 
     @_abc_1.abstractmethod
     def WatchDrain(
@@ -160,8 +166,9 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.WatchDrainRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-        repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
+        """A long-polling version of ListMembers. It returns when the drained node differs from `drained_node_id`, or after
+        `wait_ms`. Call it in a loop to learn of a drain immediately. Fails with NODE_OVERLOADED if too many calls are
+        waiting.
         """
 
     @_abc_1.abstractmethod
@@ -170,7 +177,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.TransferLeadershipRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.TransferLeadershipResponse, _abc.Awaitable[_node_pb2.TransferLeadershipResponse]]:
-        """Only on the leader. Makes another node the leader, and answers when it leads."""
+        """Leader only. Transfers leadership to another node, and returns once that node is the leader."""
 
     @_abc_1.abstractmethod
     def AddNode(
@@ -178,8 +185,8 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.AddNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
-        receives the log but has no vote.
+        """Leader only. Adds a node as a learner, which receives the log but does not vote. Only one membership change can
+        run at a time.
         """
 
     @_abc_1.abstractmethod
@@ -188,7 +195,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.PromoteNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Gives a learner a vote, after it has caught up."""
+        """Leader only. Makes a learner a voter, once it has caught up."""
 
     @_abc_1.abstractmethod
     def RemoveNode(
@@ -196,8 +203,8 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.RemoveNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
-        and the cluster could not lose another node afterwards.
+        """Leader only. Removes a node permanently. Its id is never reused. Fails with MEMBERSHIP_CHANGE_REFUSED if the node
+        is running, and the cluster could not tolerate a node failure without it.
         """
 
     @_abc_1.abstractmethod
@@ -206,8 +213,8 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.ReplaceNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
-        A repeated call finishes an interrupted one, and never replaces the successor.
+        """Leader only. Removes a node that is down, and adds a learner with a new id as its successor: see
+        `MemberList.replacements`. A retry completes an interrupted replacement, and never replaces the successor.
         """
 
     @_abc_1.abstractmethod
@@ -216,7 +223,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.ChangeNodeAddressRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Changes the address of a node."""
+        """Leader only. Changes the address of a node."""
 
     @_abc_1.abstractmethod
     def HoldLevel(
@@ -224,7 +231,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.HoldLevelRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ClusterLevel, _abc.Awaitable[_node_pb2.ClusterLevel]]:
-        """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
+        """Leader only. Prevents the cluster level from rising, or releases that hold. See docs/guide/upgrades.md."""
 
     @_abc_1.abstractmethod
     def AcquireLease(
@@ -232,8 +239,8 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.AcquireLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
-        """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
-        ends, unless `keep_serving` is set.
+        """Leader only. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease ends,
+        unless `keep_serving` is set.
         """
 
     @_abc_1.abstractmethod
@@ -242,7 +249,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.RenewLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
-        """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
+        """Leader only. Extends a lease. Fails with LEASE_LOST if the lease with this epoch expired or was released."""
 
     @_abc_1.abstractmethod
     def ReleaseLease(
@@ -250,7 +257,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.ReleaseLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReleaseLeaseResponse, _abc.Awaitable[_node_pb2.ReleaseLeaseResponse]]:
-        """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
+        """Leader only. Releases a lease. Succeeds even if the lease has already ended."""
 
     @_abc_1.abstractmethod
     def ReleaseSpace(
@@ -258,7 +265,9 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.ReleaseSpaceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReleaseSpaceResponse, _abc.Awaitable[_node_pb2.ReleaseSpaceResponse]]:
-        """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
+        """Closes the views and deletes the checkpoints that prevent this node from freeing disk space: see
+        `DiskSpace.holders`.
+        """
 
     @_abc_1.abstractmethod
     def GetRequestRate(
@@ -266,6 +275,6 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.GetRequestRateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.RequestRate, _abc.Awaitable[_node_pb2.RequestRate]]:
-        """Returns how many requests of clients this node has served in each of the last seconds."""
+        """Returns this node's recent client request counts, per second."""
 
 def add_NodeServicer_to_server(servicer: NodeServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

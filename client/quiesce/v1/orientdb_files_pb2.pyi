@@ -52,9 +52,9 @@ class ImportHeader(_message.Message):
     FILE_NAME_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     database: _builtins.str
-    """The name of the new database. With `merge`: of an existing one."""
+    """The name of the database to create or, with `merge`, of the existing database."""
     file_name: _builtins.str
-    """The name of the file in error messages."""
+    """The file name to use in error messages."""
     @_builtins.property
     def settings(self) -> Global___ImportSettings: ...
     def __init__(
@@ -74,7 +74,7 @@ Global___ImportHeader: _TypeAlias = ImportHeader  # noqa: Y015
 
 @_typing.final
 class ImportSettings(_message.Message):
-    """The options of IMPORT DATABASE: see docs/guide/orientdb.md. Options that are not set have their default."""
+    """The options of IMPORT DATABASE: see docs/guide/orientdb.md. Unset options use their defaults."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -107,10 +107,10 @@ class ImportSettings(_message.Message):
     dry_run: _builtins.bool
     discard_unfinished: _builtins.bool
     time_zone: _builtins.str
-    """Empty: UTC."""
+    """Defaults to UTC."""
     @_builtins.property
     def include_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The classes to import. If empty, all classes."""
 
     @_builtins.property
     def exclude_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -185,7 +185,7 @@ class FileProgress(_message.Message):
     """The current step: Check, Import..."""
     done: _builtins.int
     total: _builtins.int
-    """0: not known."""
+    """0 if not known."""
     unit: _builtins.str
     """The unit of `done` and `total`."""
     def __init__(
@@ -211,9 +211,9 @@ class FileNotice(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     FACTS_FIELD_NUMBER: _builtins.int
     text: _builtins.str
-    """For people."""
+    """A human-readable description."""
     facts: _builtins.bytes
-    """For programs: a JSON object."""
+    """Machine-readable details, as a JSON object."""
     def __init__(
         self,
         *,
@@ -237,9 +237,9 @@ class ImportResponse(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
     received: _builtins.int
-    """Number of received bytes of the file."""
+    """The number of file bytes received so far."""
     report: _builtins.bytes
-    """The result, as `quiesce import --output json` prints it. Large results come in several parts: join them."""
+    """The result, as printed by `quiesce import --output json`. Large results are split into parts; concatenate them."""
     @_builtins.property
     def progress(self) -> Global___FileProgress: ...
     @_builtins.property
@@ -270,7 +270,7 @@ class ExportRequest(_message.Message):
     PLAIN_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     plain: _builtins.bool
-    """Without compression."""
+    """Do not compress the file."""
     def __init__(
         self,
         *,
@@ -295,7 +295,7 @@ class ExportResponse(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     report: _builtins.bytes
-    """The result, as `quiesce export --output json` prints it. Large results come in several parts: join them."""
+    """The result, as printed by `quiesce export --output json`. Large results are split into parts; concatenate them."""
     @_builtins.property
     def progress(self) -> Global___FileProgress: ...
     @_builtins.property

@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class OrientDbFilesStub:
-    """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
-    every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
-    message to the client has at most 4 MiB.
+    """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
+    every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
+    Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel):
@@ -50,24 +50,24 @@ class OrientDbFilesStub:
 
 
 class OrientDbFilesServicer:
-    """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
-    every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
-    message to the client has at most 4 MiB.
+    """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
+    every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
+    Responses are limited to 4 MiB.
     """
 
     def Import(self, request_iterator, context):
-        """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
-        the report.
+        """Imports a file. Send the header first, followed by the file contents. The responses report progress, and the last
+        one contains the result.
 
-        The caller must wait for the first `received`, which is 0, before it sends data. After that, it may send at most 4
-        MiB more than the last `received`. Otherwise a refused call may end with a wrong status (grpc/grpc#36066).
+        Wait for the first `received` response, which is 0, before sending data. After that, stay at most 4 MiB ahead of
+        the last `received` value. Otherwise, a rejected call may end with the wrong status (grpc/grpc#36066).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Export(self, request, context):
-        """Reports the progress, then sends the bytes of the file, and then the report.
+        """Exports a database. Streams progress updates, then the file contents, and finally the report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -95,9 +95,9 @@ def add_OrientDbFilesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OrientDbFiles:
-    """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
-    every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
-    message to the client has at most 4 MiB.
+    """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
+    every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
+    Responses are limited to 4 MiB.
     """
 
     @staticmethod

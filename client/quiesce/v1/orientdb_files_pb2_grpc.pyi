@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class OrientDbFilesStub:
-    """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
-    every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
-    message to the client has at most 4 MiB.
+    """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
+    every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
+    Responses are limited to 4 MiB.
     """
 
     @_typing.overload
@@ -37,37 +37,37 @@ class OrientDbFilesStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> OrientDbFilesAsyncStub: ...
     Import: _grpc.StreamStreamMultiCallable[_orientdb_files_pb2.ImportRequest, _orientdb_files_pb2.ImportResponse]
-    """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
-    the report.
+    """Imports a file. Send the header first, followed by the file contents. The responses report progress, and the last
+    one contains the result.
 
-    The caller must wait for the first `received`, which is 0, before it sends data. After that, it may send at most 4
-    MiB more than the last `received`. Otherwise a refused call may end with a wrong status (grpc/grpc#36066).
+    Wait for the first `received` response, which is 0, before sending data. After that, stay at most 4 MiB ahead of
+    the last `received` value. Otherwise, a rejected call may end with the wrong status (grpc/grpc#36066).
     """
     Export: _grpc.UnaryStreamMultiCallable[_orientdb_files_pb2.ExportRequest, _orientdb_files_pb2.ExportResponse]
-    """Reports the progress, then sends the bytes of the file, and then the report."""
+    """Exports a database. Streams progress updates, then the file contents, and finally the report."""
 
 @_typing.type_check_only
 class OrientDbFilesAsyncStub(OrientDbFilesStub):
-    """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
-    every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
-    message to the client has at most 4 MiB.
+    """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
+    every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
+    Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Import: _aio.StreamStreamMultiCallable[_orientdb_files_pb2.ImportRequest, _orientdb_files_pb2.ImportResponse]  # type: ignore[assignment]
-    """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
-    the report.
+    """Imports a file. Send the header first, followed by the file contents. The responses report progress, and the last
+    one contains the result.
 
-    The caller must wait for the first `received`, which is 0, before it sends data. After that, it may send at most 4
-    MiB more than the last `received`. Otherwise a refused call may end with a wrong status (grpc/grpc#36066).
+    Wait for the first `received` response, which is 0, before sending data. After that, stay at most 4 MiB ahead of
+    the last `received` value. Otherwise, a rejected call may end with the wrong status (grpc/grpc#36066).
     """
     Export: _aio.UnaryStreamMultiCallable[_orientdb_files_pb2.ExportRequest, _orientdb_files_pb2.ExportResponse]  # type: ignore[assignment]
-    """Reports the progress, then sends the bytes of the file, and then the report."""
+    """Exports a database. Streams progress updates, then the file contents, and finally the report."""
 
 class OrientDbFilesServicer(metaclass=_abc_1.ABCMeta):
-    """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
-    every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
-    message to the client has at most 4 MiB.
+    """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
+    every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
+    Responses are limited to 4 MiB.
     """
 
     @_abc_1.abstractmethod
@@ -76,11 +76,11 @@ class OrientDbFilesServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_orientdb_files_pb2.ImportRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_orientdb_files_pb2.ImportResponse], _abc.AsyncIterator[_orientdb_files_pb2.ImportResponse]]:
-        """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
-        the report.
+        """Imports a file. Send the header first, followed by the file contents. The responses report progress, and the last
+        one contains the result.
 
-        The caller must wait for the first `received`, which is 0, before it sends data. After that, it may send at most 4
-        MiB more than the last `received`. Otherwise a refused call may end with a wrong status (grpc/grpc#36066).
+        Wait for the first `received` response, which is 0, before sending data. After that, stay at most 4 MiB ahead of
+        the last `received` value. Otherwise, a rejected call may end with the wrong status (grpc/grpc#36066).
         """
 
     @_abc_1.abstractmethod
@@ -89,6 +89,6 @@ class OrientDbFilesServicer(metaclass=_abc_1.ABCMeta):
         request: _orientdb_files_pb2.ExportRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_orientdb_files_pb2.ExportResponse], _abc.AsyncIterator[_orientdb_files_pb2.ExportResponse]]:
-        """Reports the progress, then sends the bytes of the file, and then the report."""
+        """Exports a database. Streams progress updates, then the file contents, and finally the report."""
 
 def add_OrientDbFilesServicer_to_server(servicer: OrientDbFilesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

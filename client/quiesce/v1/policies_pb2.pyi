@@ -29,21 +29,21 @@ class _Overlap:
 class _OverlapEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Overlap.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     OVERLAP_UNSPECIFIED: _Overlap.ValueType  # 0
-    """The same as OVERLAP_SKIP."""
+    """Defaults to OVERLAP_SKIP."""
     OVERLAP_SKIP: _Overlap.ValueType  # 1
-    """The new backup does not run."""
+    """The new backup is skipped."""
     OVERLAP_WAIT: _Overlap.ValueType  # 2
     """The new backup starts after the previous one."""
     OVERLAP_CANCEL: _Overlap.ValueType  # 3
     """The previous backup is cancelled, and the new one starts."""
 
 class Overlap(_Overlap, metaclass=_OverlapEnumTypeWrapper):
-    """What happens if a backup is due while the previous one still runs."""
+    """What happens if a backup is due while the previous one is still running."""
 
 OVERLAP_UNSPECIFIED: Overlap.ValueType  # 0
-"""The same as OVERLAP_SKIP."""
+"""Defaults to OVERLAP_SKIP."""
 OVERLAP_SKIP: Overlap.ValueType  # 1
-"""The new backup does not run."""
+"""The new backup is skipped."""
 OVERLAP_WAIT: Overlap.ValueType  # 2
 """The new backup starts after the previous one."""
 OVERLAP_CANCEL: Overlap.ValueType  # 3
@@ -57,7 +57,7 @@ class _Missed:
 class _MissedEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Missed.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     MISSED_UNSPECIFIED: _Missed.ValueType  # 0
-    """The same as MISSED_RUN_ONCE."""
+    """Defaults to MISSED_RUN_ONCE."""
     MISSED_RUN_ONCE: _Missed.ValueType  # 1
     """One backup makes up for all missed ones."""
     MISSED_SKIP: _Missed.ValueType  # 2
@@ -67,7 +67,7 @@ class Missed(_Missed, metaclass=_MissedEnumTypeWrapper):
     """What happens to backups that were due while no coordinator was running."""
 
 MISSED_UNSPECIFIED: Missed.ValueType  # 0
-"""The same as MISSED_RUN_ONCE."""
+"""Defaults to MISSED_RUN_ONCE."""
 MISSED_RUN_ONCE: Missed.ValueType  # 1
 """One backup makes up for all missed ones."""
 MISSED_SKIP: Missed.ValueType  # 2
@@ -87,18 +87,20 @@ class Schedule(_message.Message):
     RETRIES_FIELD_NUMBER: _builtins.int
     RETRY_PAUSE_MS_FIELD_NUMBER: _builtins.int
     cron: _builtins.str
-    """Five fields, as in cron(8), in the time zone `zone`."""
+    """A five-field cron expression, evaluated in the time zone `zone`."""
     every_ms: _builtins.int
     zone: _builtins.str
-    """A name of the IANA time zone database. Empty: UTC; for a drill, the zone of its policy."""
+    """An IANA time zone name. Defaults to UTC or, for a drill, to the policy's time zone."""
     jitter_ms: _builtins.int
     """Backups of policies with the same schedule are spread over this time."""
     overlap: Global___Overlap.ValueType
     missed: Global___Missed.ValueType
     retries: _builtins.int
-    """Number of retries after a failure. After the last one, the policy raises its alarm. Not set: 3; for a drill, 0."""
+    """The number of retries after a failure. If all fail, the policy raises an alarm. Defaults to 3, or to 0 for a
+    drill.
+    """
     retry_pause_ms: _builtins.int
-    """The pause before the first retry. It doubles before each further retry. 0: a minute."""
+    """The delay before the first retry, which doubles with each further retry. Defaults to one minute."""
     def __init__(
         self,
         *,
@@ -144,38 +146,41 @@ class PolicySpec(_message.Message):
     CONTINUOUS_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: `default`."""
+    """A repository name from the coordinator's `repositories` setting. Defaults to `default`."""
     rate_limit: _builtins.int
     """`rate_limit`, `lease_ms` and `drain` are as in CreateBackupRequest."""
     lease_ms: _builtins.int
     drain: _backup_job_pb2.Drain.ValueType
     continuous_ms: _builtins.int
-    """Continuous backup: all changes go to the repository within seconds, and each time of this period stays restorable.
-    0: off. Only one policy of a cluster can have it, and that policy backs up all databases.
+    """The length of the recovery window, or 0 to disable continuous backup. Changes are archived within seconds, and
+    any point in the window can be restored. Only one policy per cluster can enable it, and must back up all
+    databases.
     """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The databases to back up. If empty, all databases."""
 
     @_builtins.property
     def retention(self) -> Global___RetentionRules:
-        """Not set: all snapshots stay."""
+        """If unset, all snapshots are kept."""
 
     @_builtins.property
     def drill(self) -> Global___Drill:
-        """Not set: there are no scheduled restore drills."""
+        """If unset, no restore drills are scheduled."""
 
     @_builtins.property
     def copy_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Other names from the coordinator's configuration. The snapshots of the policy are copied to these repositories after
-        each backup. The retention rules apply to each repository.
+        """The names of additional configured repositories, to which the policy's snapshots are copied after each backup.
+        The retention rules apply to each repository.
         """
 
     @_builtins.property
     def assertions(self) -> _containers.RepeatedCompositeFieldContainer[_drill_job_pb2.Assertion]:
-        """Each restore drill of the policy checks these. A request that sets one needs RIGHT_READ in its database."""
+        """Queries that each of the policy's restore drills checks. Setting an assertion requires RIGHT_READ on its
+        database.
+        """
 
     def __init__(
         self,
@@ -239,8 +244,8 @@ class RetentionRules(_message.Message):
     MINIMUM_FIELD_NUMBER: _builtins.int
     keep_last: _builtins.int
     hourly: _builtins.int
-    """hourly, daily, weekly, monthly, yearly: for so many hours, days... that have a snapshot, keep the last one of each.
-    The time zone is that of the schedule.
+    """Keep the last snapshot from each of the N most recent hours that have a snapshot. `daily`, `weekly`, `monthly`
+    and `yearly` work the same way. Periods are based on the schedule's time zone.
     """
     daily: _builtins.int
     weekly: _builtins.int
@@ -249,7 +254,7 @@ class RetentionRules(_message.Message):
     within_ms: _builtins.int
     """Keep all snapshots that are younger than this."""
     minimum: _builtins.int
-    """Keep at least so many snapshots, whatever the other rules say. 0: 1."""
+    """Keep at least this many snapshots, regardless of the other rules. Defaults to 1."""
     def __init__(
         self,
         *,
@@ -272,7 +277,7 @@ Global___RetentionRules: _TypeAlias = RetentionRules  # noqa: Y015
 
 @_typing.final
 class Policy(_message.Message):
-    """Times are in Unix milliseconds."""
+    """A backup policy and its status. Times are in Unix milliseconds."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -293,22 +298,22 @@ class Policy(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     running: _builtins.bool
-    """A backup runs, or waits to start."""
+    """Whether a backup is running or waiting to start."""
     job_id: _builtins.str
-    """The job of that backup, or of the last one."""
+    """The job id of the current or most recent backup."""
     next_ms: _builtins.int
-    """0: no backup is planned."""
+    """When the next backup is due, or 0 if none is scheduled."""
     last_success_ms: _builtins.int
-    """0: no backup has succeeded yet."""
+    """When a backup last succeeded, or 0 if none has."""
     failures: _builtins.int
     """Failures since the last success."""
     alarm: _builtins.bool
-    """All attempts have failed. An operator must act."""
+    """True if all retries failed, and the policy needs an operator's attention."""
     last_error: _builtins.str
     last_verified_ms: _builtins.int
-    """Time of the last successful restore drill for a snapshot of this policy. 0: never verified."""
+    """Time of the last successful restore drill for a snapshot of this policy. 0 if never verified."""
     verified_age_ms: _builtins.int
-    """Milliseconds since then, on the coordinator's clock. Not set: never verified."""
+    """Milliseconds since the last successful restore drill, on the coordinator's clock. Unset if there was none."""
     @_builtins.property
     def spec(self) -> Global___PolicySpec: ...
     @_builtins.property
@@ -319,7 +324,7 @@ class Policy(_message.Message):
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyCopies]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only in answers to Create and Update: what the caller should know about the new settings. For people."""
+        """Human-readable warnings about the new settings. Set only in responses to Create and Update."""
 
     def __init__(
         self,
@@ -363,11 +368,11 @@ class PolicyCopies(_message.Message):
     LAST_ERROR_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     behind: _builtins.bool
-    """The newest snapshot of the policy is not copied yet."""
+    """True if the policy's newest snapshot has not been copied yet."""
     last_success_ms: _builtins.int
-    """When the repository last had all snapshots. 0: never."""
+    """When this repository was last up to date, or 0 if it never was."""
     failures: _builtins.int
-    """Failures since then."""
+    """Failures since the last success."""
     last_error: _builtins.str
     def __init__(
         self,
@@ -401,7 +406,7 @@ class PolicyDrill(_message.Message):
     drill_id: _builtins.str
     """The running drill, or the last one."""
     next_ms: _builtins.int
-    """0: no drill is planned."""
+    """When the next drill is due, or 0 if none is scheduled."""
     failures: _builtins.int
     """Failures since the last success."""
     last_error: _builtins.str
@@ -430,7 +435,7 @@ class PolicyEvent(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     at_ms: _builtins.int
     text: _builtins.str
-    """For people."""
+    """A human-readable description."""
     def __init__(
         self,
         *,
@@ -484,8 +489,8 @@ class UpdatePolicyRequest(_message.Message):
 
     @_builtins.property
     def fields(self) -> _field_mask_pb2.FieldMask:
-        """Paths in PolicySpec, such as `databases` or `schedule.cron`. If `spec` does not set a field, the field gets its
-        default.
+        """The PolicySpec fields to update, such as `databases` or `schedule.cron`. A listed field that is unset in `spec`
+        is reset to its default.
         """
 
     def __init__(
@@ -513,9 +518,9 @@ class ListPoliciesRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     def __init__(
         self,
         *,
@@ -537,7 +542,7 @@ class ListPoliciesResponse(_message.Message):
     POLICIES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def policies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Policy]: ...
     def __init__(
@@ -634,12 +639,12 @@ class ListNextRunsRequest(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Empty: all policies."""
+    """The policy name. If empty, all policies."""
     count: _builtins.int
-    """Maximum number of runs. 0: 10. At most 1,000."""
+    """The maximum number of runs. Defaults to 10, and cannot exceed 1,000."""
     since_ms: _builtins.int
-    """Return the runs that are due after this time, in Unix milliseconds. It may be in the past. Runs that were due before
-    the policy was created, resumed or got its schedule are left out. 0: now.
+    """Return the runs that are due after this time, in Unix milliseconds. It defaults to now, and may be in the past.
+    Runs from before the policy was created, resumed or rescheduled are omitted.
     """
     def __init__(
         self,

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class PoliciesStub:
-    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
-    An answer has at most 4 MiB, unless the request allows more.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
+    backups. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -74,27 +74,27 @@ class PoliciesStub:
 
 
 class PoliciesServicer:
-    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
-    An answer has at most 4 MiB, unless the request allows more.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
+    backups. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def Create(self, request, context):
-        """Refused if a database or repository of the policy does not exist or cannot be used.
+        """Creates a policy. Fails if one of its databases or repositories does not exist or cannot be used.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Update(self, request, context):
-        """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
-        stay. Two concurrent updates are both applied.
+        """Atomically changes the specified settings, pauses or resumes the policy, or both. Other settings and the event
+        log are preserved. Concurrent updates are all applied.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Returns the policies in the order of their names, without `events`.
+        """Returns the policies, sorted by name, without `events`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,21 +108,22 @@ class PoliciesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Run(self, request, context):
-        """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one.
+        """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
+        retention.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes the policy. Its snapshots stay, and a running backup continues.
+        """Deletes a policy. Its snapshots are kept, and a running backup continues.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNextRuns(self, request, context):
-        """Returns the times at which backups are due, of all policies or of one, earliest first. Usually the next ones.
+        """Returns the scheduled backup times for one or all policies, earliest first. By default, it lists upcoming runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -175,8 +176,8 @@ def add_PoliciesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Policies:
-    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
-    An answer has at most 4 MiB, unless the request allows more.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
+    backups. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PoliciesStub:
-    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
-    An answer has at most 4 MiB, unless the request allows more.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
+    backups. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -36,49 +36,53 @@ class PoliciesStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PoliciesAsyncStub: ...
     Create: _grpc.UnaryUnaryMultiCallable[_policies_pb2.CreatePolicyRequest, _policies_pb2.Policy]
-    """Refused if a database or repository of the policy does not exist or cannot be used."""
+    """Creates a policy. Fails if one of its databases or repositories does not exist or cannot be used."""
     Update: _grpc.UnaryUnaryMultiCallable[_policies_pb2.UpdatePolicyRequest, _policies_pb2.Policy]
-    """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
-    stay. Two concurrent updates are both applied.
+    """Atomically changes the specified settings, pauses or resumes the policy, or both. Other settings and the event
+    log are preserved. Concurrent updates are all applied.
     """
     List: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ListPoliciesRequest, _policies_pb2.ListPoliciesResponse]
-    """Returns the policies in the order of their names, without `events`."""
+    """Returns the policies, sorted by name, without `events`."""
     Get: _grpc.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]
     """Returns one policy."""
     Run: _grpc.UnaryUnaryMultiCallable[_policies_pb2.RunPolicyRequest, _policies_pb2.Policy]
-    """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
+    """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
+    retention.
+    """
     Delete: _grpc.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]
-    """Deletes the policy. Its snapshots stay, and a running backup continues."""
+    """Deletes a policy. Its snapshots are kept, and a running backup continues."""
     ListNextRuns: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ListNextRunsRequest, _policies_pb2.ListNextRunsResponse]
-    """Returns the times at which backups are due, of all policies or of one, earliest first. Usually the next ones."""
+    """Returns the scheduled backup times for one or all policies, earliest first. By default, it lists upcoming runs."""
 
 @_typing.type_check_only
 class PoliciesAsyncStub(PoliciesStub):
-    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
-    An answer has at most 4 MiB, unless the request allows more.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
+    backups. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Create: _aio.UnaryUnaryMultiCallable[_policies_pb2.CreatePolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Refused if a database or repository of the policy does not exist or cannot be used."""
+    """Creates a policy. Fails if one of its databases or repositories does not exist or cannot be used."""
     Update: _aio.UnaryUnaryMultiCallable[_policies_pb2.UpdatePolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
-    stay. Two concurrent updates are both applied.
+    """Atomically changes the specified settings, pauses or resumes the policy, or both. Other settings and the event
+    log are preserved. Concurrent updates are all applied.
     """
     List: _aio.UnaryUnaryMultiCallable[_policies_pb2.ListPoliciesRequest, _policies_pb2.ListPoliciesResponse]  # type: ignore[assignment]
-    """Returns the policies in the order of their names, without `events`."""
+    """Returns the policies, sorted by name, without `events`."""
     Get: _aio.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
     """Returns one policy."""
     Run: _aio.UnaryUnaryMultiCallable[_policies_pb2.RunPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
+    """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
+    retention.
+    """
     Delete: _aio.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]  # type: ignore[assignment]
-    """Deletes the policy. Its snapshots stay, and a running backup continues."""
+    """Deletes a policy. Its snapshots are kept, and a running backup continues."""
     ListNextRuns: _aio.UnaryUnaryMultiCallable[_policies_pb2.ListNextRunsRequest, _policies_pb2.ListNextRunsResponse]  # type: ignore[assignment]
-    """Returns the times at which backups are due, of all policies or of one, earliest first. Usually the next ones."""
+    """Returns the scheduled backup times for one or all policies, earliest first. By default, it lists upcoming runs."""
 
 class PoliciesServicer(metaclass=_abc_1.ABCMeta):
-    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
-    An answer has at most 4 MiB, unless the request allows more.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
+    backups. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -87,7 +91,7 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.CreatePolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Refused if a database or repository of the policy does not exist or cannot be used."""
+        """Creates a policy. Fails if one of its databases or repositories does not exist or cannot be used."""
 
     @_abc_1.abstractmethod
     def Update(
@@ -95,8 +99,8 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.UpdatePolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
-        stay. Two concurrent updates are both applied.
+        """Atomically changes the specified settings, pauses or resumes the policy, or both. Other settings and the event
+        log are preserved. Concurrent updates are all applied.
         """
 
     @_abc_1.abstractmethod
@@ -105,7 +109,7 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.ListPoliciesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.ListPoliciesResponse, _abc.Awaitable[_policies_pb2.ListPoliciesResponse]]:
-        """Returns the policies in the order of their names, without `events`."""
+        """Returns the policies, sorted by name, without `events`."""
 
     @_abc_1.abstractmethod
     def Get(
@@ -121,7 +125,9 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.RunPolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
+        """Starts a backup now, or when the current one finishes. Its snapshot does not displace a scheduled one in
+        retention.
+        """
 
     @_abc_1.abstractmethod
     def Delete(
@@ -129,7 +135,7 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.DeletePolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.DeletePolicyResponse, _abc.Awaitable[_policies_pb2.DeletePolicyResponse]]:
-        """Deletes the policy. Its snapshots stay, and a running backup continues."""
+        """Deletes a policy. Its snapshots are kept, and a running backup continues."""
 
     @_abc_1.abstractmethod
     def ListNextRuns(
@@ -137,6 +143,6 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.ListNextRunsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.ListNextRunsResponse, _abc.Awaitable[_policies_pb2.ListNextRunsResponse]]:
-        """Returns the times at which backups are due, of all policies or of one, earliest first. Usually the next ones."""
+        """Returns the scheduled backup times for one or all policies, earliest first. By default, it lists upcoming runs."""
 
 def add_PoliciesServicer_to_server(servicer: PoliciesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -29,13 +29,13 @@ class SelectRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     statement: _builtins.str
-    """`?` and `:name` stand for parameters."""
+    """The SQL statement, with `?` or `:name` as parameter placeholders."""
     parameters: _builtins.bytes
-    """The parameters as JSON: a list for `?`, or an object for `:name`. A text such as "#12:0" is a link. An object may
-    have types in `@fieldTypes`, as a record has them: {"since": 1766534400000, "@fieldTypes": "since=t"}.
+    """The parameters as JSON: an array for `?`, or an object for `:name`. A string such as "#12:0" is a link. Like a
+    record, an object can declare types in `@fieldTypes`: {"since": 1766534400000, "@fieldTypes": "since=t"}.
     """
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum message size in bytes. Defaults to 4 MiB."""
     def __init__(
         self,
         *,
@@ -83,12 +83,12 @@ class Row(_message.Message):
     version: _builtins.int
     kind: _records_pb2.RecordKind.ValueType
     body: _builtins.bytes
-    """As the body of a record: {"@class": "Person", "name": "Ada"}. The columns of a computed row have the same form:
-    {"name": "Ada", "count(*)": 3}.
+    """The record body, such as {"@class": "Person", "name": "Ada"}. A computed row uses the same format for its
+    columns: {"name": "Ada", "count(*)": 3}.
     """
     @_builtins.property
     def id(self) -> _records_pb2.RecordId:
-        """Not set: the row has computed values, and is no record."""
+        """Unset if the row contains computed values instead of a record."""
 
     def __init__(
         self,
@@ -119,8 +119,8 @@ class CommandRequest(_message.Message):
     parameters: _builtins.bytes
     """See SelectRequest."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB. Only the answer to a script can be larger. If the
-    script has changed something, the call then fails with FAILED_AFTER_CHANGE.
+    """The maximum response size in bytes. Defaults to 4 MiB. Only a script can exceed it. If that happens after the
+    script has made changes, the call fails with FAILED_AFTER_CHANGE.
     """
     def __init__(
         self,
@@ -149,14 +149,14 @@ class CommandResponse(_message.Message):
     count: _builtins.int
     """The number of records that were created, changed or deleted."""
     batches: _builtins.int
-    """The number of writes. If it is above 1, other clients and snapshots may have seen a part of the changes."""
+    """The number of write batches. If it is greater than 1, other clients and snapshots may have seen partial changes."""
     @_builtins.property
     def created(self) -> _containers.RepeatedCompositeFieldContainer[_records_pb2.Record]:
         """The created records, without their `body`."""
 
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]:
-        """The rows of RETURN. For a script, the rows of its last statement."""
+        """The rows produced by RETURN or, for a script, by its last statement."""
 
     def __init__(
         self,

@@ -26,11 +26,11 @@ if _version_not_supported:
 
 
 class QueryStub:
-    """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
-    the client has at most 4 MiB, unless the request allows more.
+    """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A call may take 60 seconds. This includes the time in which its caller reads the rows, and the time in which other
-    statements have to end first.
+    A call times out after 60 seconds. This includes time spent queued behind other statements, and the time that the
+    caller takes to read the rows.
     """
 
     def __init__(self, channel):
@@ -52,24 +52,25 @@ class QueryStub:
 
 
 class QueryServicer:
-    """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
-    the client has at most 4 MiB, unless the request allows more.
+    """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A call may take 60 seconds. This includes the time in which its caller reads the rows, and the time in which other
-    statements have to end first.
+    A call times out after 60 seconds. This includes time spent queued behind other statements, and the time that the
+    caller takes to read the rows.
     """
 
     def Select(self, request, context):
-        """Runs a SELECT, and returns its rows in batches. All rows are of the same moment.
+        """Runs a SELECT, and returns its rows in batches. All rows come from one consistent view.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Command(self, request, context):
-        """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+        """Runs a statement that changes records or the schema. It runs to completion even if the caller disconnects.
 
-        The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+        The statement may also be a script that starts with BEGIN or LET. To run a transaction, send it as a single
+        script.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -97,11 +98,11 @@ def add_QueryServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Query:
-    """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
-    the client has at most 4 MiB, unless the request allows more.
+    """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A call may take 60 seconds. This includes the time in which its caller reads the rows, and the time in which other
-    statements have to end first.
+    A call times out after 60 seconds. This includes time spent queued behind other statements, and the time that the
+    caller takes to read the rows.
     """
 
     @staticmethod

@@ -27,11 +27,11 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QueryStub:
-    """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
-    the client has at most 4 MiB, unless the request allows more.
+    """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A call may take 60 seconds. This includes the time in which its caller reads the rows, and the time in which other
-    statements have to end first.
+    A call times out after 60 seconds. This includes time spent queued behind other statements, and the time that the
+    caller takes to read the rows.
     """
 
     @_typing.overload
@@ -39,37 +39,39 @@ class QueryStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> QueryAsyncStub: ...
     Select: _grpc.UnaryStreamMultiCallable[_query_pb2.SelectRequest, _query_pb2.SelectResponse]
-    """Runs a SELECT, and returns its rows in batches. All rows are of the same moment."""
+    """Runs a SELECT, and returns its rows in batches. All rows come from one consistent view."""
     Command: _grpc.UnaryUnaryMultiCallable[_query_pb2.CommandRequest, _query_pb2.CommandResponse]
-    """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+    """Runs a statement that changes records or the schema. It runs to completion even if the caller disconnects.
 
-    The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+    The statement may also be a script that starts with BEGIN or LET. To run a transaction, send it as a single
+    script.
     """
 
 @_typing.type_check_only
 class QueryAsyncStub(QueryStub):
-    """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
-    the client has at most 4 MiB, unless the request allows more.
+    """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A call may take 60 seconds. This includes the time in which its caller reads the rows, and the time in which other
-    statements have to end first.
+    A call times out after 60 seconds. This includes time spent queued behind other statements, and the time that the
+    caller takes to read the rows.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Select: _aio.UnaryStreamMultiCallable[_query_pb2.SelectRequest, _query_pb2.SelectResponse]  # type: ignore[assignment]
-    """Runs a SELECT, and returns its rows in batches. All rows are of the same moment."""
+    """Runs a SELECT, and returns its rows in batches. All rows come from one consistent view."""
     Command: _aio.UnaryUnaryMultiCallable[_query_pb2.CommandRequest, _query_pb2.CommandResponse]  # type: ignore[assignment]
-    """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+    """Runs a statement that changes records or the schema. It runs to completion even if the caller disconnects.
 
-    The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+    The statement may also be a script that starts with BEGIN or LET. To run a transaction, send it as a single
+    script.
     """
 
 class QueryServicer(metaclass=_abc_1.ABCMeta):
-    """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
-    the client has at most 4 MiB, unless the request allows more.
+    """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A call may take 60 seconds. This includes the time in which its caller reads the rows, and the time in which other
-    statements have to end first.
+    A call times out after 60 seconds. This includes time spent queued behind other statements, and the time that the
+    caller takes to read the rows.
     """
 
     @_abc_1.abstractmethod
@@ -78,7 +80,7 @@ class QueryServicer(metaclass=_abc_1.ABCMeta):
         request: _query_pb2.SelectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_query_pb2.SelectResponse], _abc.AsyncIterator[_query_pb2.SelectResponse]]:
-        """Runs a SELECT, and returns its rows in batches. All rows are of the same moment."""
+        """Runs a SELECT, and returns its rows in batches. All rows come from one consistent view."""
 
     @_abc_1.abstractmethod
     def Command(
@@ -86,9 +88,10 @@ class QueryServicer(metaclass=_abc_1.ABCMeta):
         request: _query_pb2.CommandRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_query_pb2.CommandResponse, _abc.Awaitable[_query_pb2.CommandResponse]]:
-        """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+        """Runs a statement that changes records or the schema. It runs to completion even if the caller disconnects.
 
-        The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+        The statement may also be a script that starts with BEGIN or LET. To run a transaction, send it as a single
+        script.
         """
 
 def add_QueryServicer_to_server(servicer: QueryServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

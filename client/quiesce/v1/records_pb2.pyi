@@ -31,7 +31,7 @@ class _RecordKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RecordKind
     RECORD_KIND_DOCUMENT: _RecordKind.ValueType  # 1
     """A JSON object in the form of OrientDB's export, without @type, @rid and @version; see docs/formats/record.md."""
     RECORD_KIND_BLOB: _RecordKind.ValueType  # 2
-    """Bytes without structure."""
+    """Raw bytes."""
 
 class RecordKind(_RecordKind, metaclass=_RecordKindEnumTypeWrapper): ...
 
@@ -39,7 +39,7 @@ RECORD_KIND_UNSPECIFIED: RecordKind.ValueType  # 0
 RECORD_KIND_DOCUMENT: RecordKind.ValueType  # 1
 """A JSON object in the form of OrientDB's export, without @type, @rid and @version; see docs/formats/record.md."""
 RECORD_KIND_BLOB: RecordKind.ValueType  # 2
-"""Bytes without structure."""
+"""Raw bytes."""
 Global___RecordKind: _TypeAlias = RecordKind  # noqa: Y015
 
 class _ReadConsistency:
@@ -49,23 +49,23 @@ class _ReadConsistency:
 class _ReadConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadConsistency.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     READ_CONSISTENCY_UNSPECIFIED: _ReadConsistency.ValueType  # 0
-    """The same as READ_CONSISTENCY_LINEARIZABLE."""
+    """Defaults to READ_CONSISTENCY_LINEARIZABLE."""
     READ_CONSISTENCY_LINEARIZABLE: _ReadConsistency.ValueType  # 1
     """Sees every write that was acknowledged before the read began."""
     READ_CONSISTENCY_STALE: _ReadConsistency.ValueType  # 2
-    """Returns the state that this node has applied. The answer has its log index. After 10 seconds without a majority,
-    a node answers users with NO_LEADER, because their tokens may have been revoked.
+    """Reads the state that this node has applied, and returns its log index. After 10 seconds without a quorum, a node
+    rejects users' reads with NO_LEADER, because their tokens may have been revoked.
     """
 
 class ReadConsistency(_ReadConsistency, metaclass=_ReadConsistencyEnumTypeWrapper): ...
 
 READ_CONSISTENCY_UNSPECIFIED: ReadConsistency.ValueType  # 0
-"""The same as READ_CONSISTENCY_LINEARIZABLE."""
+"""Defaults to READ_CONSISTENCY_LINEARIZABLE."""
 READ_CONSISTENCY_LINEARIZABLE: ReadConsistency.ValueType  # 1
 """Sees every write that was acknowledged before the read began."""
 READ_CONSISTENCY_STALE: ReadConsistency.ValueType  # 2
-"""Returns the state that this node has applied. The answer has its log index. After 10 seconds without a majority,
-a node answers users with NO_LEADER, because their tokens may have been revoked.
+"""Reads the state that this node has applied, and returns its log index. After 10 seconds without a quorum, a node
+rejects users' reads with NO_LEADER, because their tokens may have been revoked.
 """
 Global___ReadConsistency: _TypeAlias = ReadConsistency  # noqa: Y015
 
@@ -137,11 +137,13 @@ class GetRequest(_message.Message):
     database: _builtins.str
     consistency: Global___ReadConsistency.ValueType
     min_index: _builtins.int
-    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    """If set, the node waits until it has applied this log index before reading, or until the call times out."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     view: _builtins.int
-    """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    """The id of an open view to read from. If set, `consistency` and `min_index` are ignored. If 0, the current state
+    is read.
+    """
     @_builtins.property
     def ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordId]: ...
     def __init__(
@@ -197,8 +199,9 @@ class CombineRequest(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB. Each part gets an equal share of it, but a get or
-    a lookup at most 32 KiB. A part whose answer is larger fails with MAX_RESPONSE_BYTES_EXCEEDED. Send it alone then.
+    """The maximum message size in bytes. Defaults to 4 MiB. It is divided equally among the parts, and a get or lookup
+    is also limited to 32 KiB. A part with a larger response fails with MAX_RESPONSE_BYTES_EXCEEDED; resend it as a
+    separate call.
     """
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CombineRequest.Part]:
@@ -232,7 +235,7 @@ class CombineResponse(_message.Message):
         WRITE_FIELD_NUMBER: _builtins.int
         ERROR_FIELD_NUMBER: _builtins.int
         place: _builtins.int
-        """The place of the request in `CombineRequest.parts`, from 0."""
+        """The zero-based index of the request in `CombineRequest.parts`."""
         @_builtins.property
         def get(self) -> Global___GetResponse: ...
         @_builtins.property
@@ -261,7 +264,7 @@ class CombineResponse(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CombineResponse.Part]:
-        """The answers that are known since the last message, in any order."""
+        """The responses that became ready since the previous message, in any order."""
 
     def __init__(
         self,
@@ -308,7 +311,7 @@ class Error(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     retryable: _builtins.bool
-    """The same request may succeed later, or on another node. Nothing of it was applied."""
+    """If true, the request had no effect, and may succeed later or on another node."""
     message: _builtins.str
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -336,8 +339,9 @@ class GetResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The log index that was read. The answer contains nothing from later entries. It may lack writes of this entry
-    itself, unless they were acknowledged before a linearizable read began, or `min_index` names the entry.
+    """The log index at which the records were read. The response reflects no later entries. Writes in this entry itself
+    may be missing, unless they were acknowledged before a linearizable read started, or `min_index` specifies the
+    entry.
     """
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
@@ -364,7 +368,7 @@ class OpenSessionRequest(_message.Message):
 
     CLIENT_FIELD_NUMBER: _builtins.int
     client: _builtins.str
-    """The name of the client. Only people read it."""
+    """The client's name, for information only."""
     def __init__(
         self,
         *,
@@ -407,17 +411,17 @@ class Create(_message.Message):
 
     A document of class E, or of a subclass, is an edge. Its fields `out` and `in` must link to vertices, which are
     documents of class V or of a subclass: `{"@class":"Knows","out":"#9:0","in":"#9:1","@fieldTypes":"out=x,in=x"}`.
-    Otherwise the batch is refused with INVALID_EDGE or UNKNOWN_RECORD. The vertices may be created anywhere in the same
-    batch. The cluster adds the id of the edge to the field `out_Knows` of the first vertex, and to `in_Knows` of the
-    second. For class E itself, the fields are `out_` and `in_`.
+    Otherwise the batch is rejected with INVALID_EDGE or UNKNOWN_RECORD. The vertices may be created anywhere in the
+    same batch. The cluster adds the id of the edge to the field `out_Knows` of the first vertex, and to `in_Knows` of
+    the second. For class E itself, the fields are `out_` and `in_`.
 
-    These are *edge fields*: fields of a vertex that hold links, and are named `out_` or `in_` plus an edge class. A
-    LINKBAG with such a prefix always counts. A new vertex with links in such a field is refused with
+    These are *edge fields*: vertex fields that hold links, and are named `out_` or `in_` followed by an edge class. A
+    LINKBAG with either prefix is always an edge field. A new vertex with links in an edge field is rejected with
     EDGE_FIELD_CHANGED.
 
-    Adding and removing links raises the version of a vertex by one for the whole batch, unless the batch also creates or
-    updates the vertex. It needs no expected version, so concurrent edges at one vertex do not conflict. Expected
-    versions in the same batch do not count these changes.
+    Adding or removing links increments the vertex version once per batch, unless the batch also creates or updates the
+    vertex. No expected version is needed, so concurrent edge changes on one vertex do not conflict. Version checks in
+    the same batch ignore this increment.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -439,27 +443,27 @@ class Create(_message.Message):
     kind: Global___RecordKind.ValueType
     body: _builtins.bytes
     position: _builtins.int
-    """The expected position. If the record would get another one, the batch is refused with POSITION_TAKEN. So other
-    records in the batch can link to this one.
+    """The expected position, which lets other records in the batch link to this record. If the record would get a
+    different position, the batch is rejected with POSITION_TAKEN.
     """
     temporary_id: _builtins.str
-    """An id with a position below -1, such as "#12:-2", by which the documents of this batch link to the new record. The
-    cluster replaces each JSON string in them that is exactly this text by the id that the record gets. Unlike
-    `position`, it never conflicts with other writers.
+    """A placeholder id with a position below -1, such as "#12:-2", that documents in this batch can use to link to the
+    new record. The cluster replaces every JSON string that equals it with the assigned id. Unlike `position`, it
+    never conflicts with other writers.
     """
     unsafe: _builtins.bool
-    """Store a vertex or an edge exactly as given, and change no other record. This can leave an edge with one end."""
+    """Store a vertex or an edge exactly as given, without updating related records. This can leave a dangling edge."""
     is_edge: _builtins.bool
-    """The caller means to create an edge. If the class does not extend E, the batch is refused with NOT_AN_EDGE_CLASS."""
+    """Require the record to be an edge. If the class does not extend E, the batch is rejected with NOT_AN_EDGE_CLASS."""
     @_builtins.property
     def out_key(self) -> Global___VertexKey:
-        """Only for an edge: find the vertex where it starts by a unique key. The cluster sets the field `out`, which the body
-        must not contain.
+        """For an edge, looks up the source vertex by a unique key. The cluster sets the `out` field, so the body must omit
+        it.
         """
 
     @_builtins.property
     def in_key(self) -> Global___VertexKey:
-        """The same for the vertex where the edge ends, and the field `in`."""
+        """Like `out_key`, but for the target vertex and the `in` field."""
 
     def __init__(
         self,
@@ -493,7 +497,7 @@ Global___Create: _TypeAlias = Create  # noqa: Y015
 @_typing.final
 class VertexKey(_message.Message):
     """Identifies a vertex by its key in a unique index. The lookup sees the earlier operations of the batch. If no record
-    has the key, the batch is refused with UNKNOWN_VERTEX_KEY.
+    has the key, the batch is rejected with UNKNOWN_VERTEX_KEY.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -521,10 +525,11 @@ Global___VertexKey: _TypeAlias = VertexKey  # noqa: Y015
 class Update(_message.Message):
     """Replaces the content of a record.
 
-    A vertex keeps its edge fields (see Create), so the body can omit them. If the body has an edge field with other links
-    than the stored field had before the batch, the batch is refused with EDGE_FIELD_CHANGED.
+    A vertex keeps its edge fields (see Create), so the body can omit them. If the body includes an edge field whose
+    links differ from the links stored before the batch, the batch is rejected with EDGE_FIELD_CHANGED.
 
-    An edge keeps `out` and `in` if the body omits them. If one of them names another vertex, the edge is moved there.
+    An edge keeps `out` and `in` if the body omits them. If either references a different vertex, the edge is moved
+    there.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -538,14 +543,14 @@ class Update(_message.Message):
     cluster: _builtins.int
     position: _builtins.int
     expected_version: _builtins.int
-    """Not set: any version."""
+    """If unset, any version is accepted."""
     body: _builtins.bytes
     unsafe: _builtins.bool
-    """Store a vertex or an edge exactly as given, and change no other record. This can leave an edge with one end."""
+    """Store a vertex or an edge exactly as given, without updating related records. This can leave a dangling edge."""
     expected_body: _builtins.bytes
-    """For a vertex that gets edges faster than a client can read and write it: the document that was read, without its
-    edge fields, and with the same bytes for each value. If these fields are unchanged, a version other than
-    `expected_version` is accepted too. It has no effect with `unsafe`.
+    """Avoids version conflicts on a vertex that gains edges faster than a client can update it. Set it to the document
+    that you read, without its edge fields, and with each value byte for byte. If those values are unchanged, the
+    update succeeds even if the version differs from `expected_version`. Ignored with `unsafe`.
     """
     def __init__(
         self,
@@ -571,8 +576,8 @@ Global___Update: _TypeAlias = Update  # noqa: Y015
 class Delete(_message.Message):
     """Deletes a record.
 
-    An edge is also removed from the edge fields of its vertices, if they exist. A vertex can only be deleted if it has no
-    edges, or if the same batch removes all of them. Otherwise the batch is refused with VERTEX_HAS_EDGES.
+    An edge is also removed from the edge fields of its vertices, if they exist. A vertex can only be deleted if it has
+    no edges, or if the same batch removes all of them. Otherwise the batch is rejected with VERTEX_HAS_EDGES.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -587,12 +592,12 @@ class Delete(_message.Message):
     position: _builtins.int
     expected_version: _builtins.int
     unsafe: _builtins.bool
-    """Delete a vertex or an edge without checking or changing any other record. This can leave an edge with one end."""
+    """Delete a vertex or an edge without checking or changing any other record. This can leave a dangling edge."""
     expected_body: _builtins.bytes
     """As in Update."""
     with_edges: _builtins.bool
-    """Also delete the edge records that the vertex listed before the batch. Each link counts as an operation, so a vertex
-    with thousands of edges is refused with BATCH_TOO_LARGE. It has no effect with `unsafe`.
+    """Also delete the edge records that the vertex listed before the batch. Each link counts as an operation, so a
+    vertex with thousands of edges is rejected with BATCH_TOO_LARGE. It has no effect with `unsafe`.
     """
     def __init__(
         self,
@@ -618,9 +623,9 @@ Global___Delete: _TypeAlias = Delete  # noqa: Y015
 class Unlink(_message.Message):
     """Removes links that have no edge record from all edge fields of a vertex, so that the vertex can be deleted.
 
-    A link to another vertex is a lightweight edge, and the links back from that vertex are removed too. A link to an edge
-    that still starts or ends at this vertex after the batch is refused with INVALID_REQUEST: delete the edge instead.
-    Links that the vertex does not contain are ignored.
+    A link to another vertex is a lightweight edge, and the links back from that vertex are removed too. A link to an
+    edge that still starts or ends at this vertex after the batch is rejected with INVALID_REQUEST: delete the edge
+    instead. Links that the vertex does not contain are ignored.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -651,7 +656,7 @@ Global___Unlink: _TypeAlias = Unlink  # noqa: Y015
 
 @_typing.final
 class Expect(_message.Message):
-    """A condition. It changes nothing. If it is false in the state before the batch, the whole batch is refused."""
+    """A precondition, which changes nothing. If it does not hold before the batch, the whole batch is rejected."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -689,7 +694,7 @@ class ExpectRecord(_message.Message):
     cluster: _builtins.int
     position: _builtins.int
     version: _builtins.int
-    """Not set: any version. The record must exist."""
+    """If unset, any version is accepted, but the record must exist."""
     def __init__(
         self,
         *,
@@ -733,8 +738,8 @@ Global___ExpectFreeKey: _TypeAlias = ExpectFreeKey  # noqa: Y015
 
 @_typing.final
 class Fill(_message.Message):
-    """Records of an import, with their positions and versions. Only a database or record cluster that is being imported
-    accepts this operation, and it accepts no other.
+    """Bulk-loads imported records with explicit positions and versions. It is allowed only in a database or record
+    cluster that is being imported, where it is the only allowed operation.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -748,7 +753,7 @@ class Fill(_message.Message):
     kind: Global___RecordKind.ValueType
     @_builtins.property
     def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ascending. `versions` and `bodies` have one item for each position."""
+        """In ascending order. `versions` and `bodies` have one item for each position."""
 
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -773,10 +778,9 @@ Global___Fill: _TypeAlias = Fill  # noqa: Y015
 
 @_typing.final
 class Put(_message.Message):
-    """Puts a record back under an id that it had before. Only a recovery needs this operation. The caller needs
-    RIGHT_RESTORE in addition to RIGHT_WRITE, and the write gets an entry in the audit log.
-    Vertices and edges are stored exactly as given, as with `Update.unsafe`.
-    Today's constraints and unique keys apply. Set `WriteRequest.database_id`, too.
+    """Writes a record back under its former id. Only recoveries need this operation. It requires RIGHT_RESTORE in
+    addition to RIGHT_WRITE, and is recorded in the audit log. Vertices and edges are stored exactly as given, as with
+    `Update.unsafe`. The current constraints and unique indexes are enforced. Also set `WriteRequest.database_id`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -794,10 +798,10 @@ class Put(_message.Message):
     kind: Global___RecordKind.ValueType
     body: _builtins.bytes
     expected_version: _builtins.int
-    """0: the record must be absent. Otherwise the batch is refused with STALE_VERSION."""
+    """The current version, or 0 if the record must not exist. On a mismatch, the batch is rejected with STALE_VERSION."""
     min_version: _builtins.int
-    """The record gets at least this version. An absent one also gets a version above all that the cluster has written in
-    its record cluster. The cluster does not know the versions from before its restore.
+    """The minimum version of the written record. A recreated record also gets a higher version than any that this
+    cluster has written in the record cluster. That does not cover versions from before the cluster was restored.
     """
     @_builtins.property
     def merge(self) -> Global___VertexMerge:
@@ -826,7 +830,7 @@ Global___Put: _TypeAlias = Put  # noqa: Y015
 
 @_typing.final
 class VertexMerge(_message.Message):
-    """Changes a vertex without expecting its version, which may never be stable while clients add edges to it. No other
+    """Changes a vertex without a version check, which might never succeed while clients keep adding edges. No other
     record is changed or checked.
     """
 
@@ -858,8 +862,8 @@ class VertexMerge(_message.Message):
     ADDED_FIELD_NUMBER: _builtins.int
     EXPECTED_BODY_FIELD_NUMBER: _builtins.int
     expected_body: _builtins.bytes
-    """Required with `Put.body`: the stored document without its edge fields, with the same bytes for each value. If the
-    vertex has other fields or values now, the batch is refused with STALE_VERSION.
+    """Required with `Put.body`: the stored document without its edge fields, and with each value byte for byte. If the
+    vertex no longer matches, the batch is rejected with STALE_VERSION.
     """
     @_builtins.property
     def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___VertexMerge.Link]:
@@ -867,7 +871,7 @@ class VertexMerge(_message.Message):
 
     @_builtins.property
     def added(self) -> _containers.RepeatedCompositeFieldContainer[Global___VertexMerge.Link]:
-        """Then these links are appended."""
+        """These links are appended after the removals."""
 
     def __init__(
         self,
@@ -932,32 +936,33 @@ Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
 @_typing.final
 class WriteRequest(_message.Message):
-    """A write in a session is applied once, even if it is sent several times. The sequence number makes this possible:
+    """A write in a session is applied only once, even if it is sent several times. Sequence numbers identify the
+    duplicates:
 
-    * A number belongs to one request: one database and one list of operations. The first request that the cluster
-      processes under a number uses the number up, even if it fails. For example, after STALE_VERSION or DUPLICATE_KEY,
-      send the corrected request under a new number.
-    * If the same request is repeated under the same number, it gets the first answer again, also if that was a failure.
-      Nothing changes. So repeat the request under the same number after a lost answer, a timeout, OUTCOME_UNKNOWN, or an
-      error that docs/errors.md marks as retried.
-    * A different request under a used number is refused with SEQUENCE_REUSED. Nothing of it is applied.
-    * A request without operations settles a number. If the number is used, it returns the answer of the earlier request.
-      Otherwise it uses the number up, and its answer has an empty `written`. Then a delayed request under this number
-      will never be applied.
-    * If the answer to a settling request is an error, look for `final_outcome` in its metadata. With that key, the error
-      is the final outcome of the number: the write was not applied, and never will be. Without it, only the settling
-      request has failed, and the number is still open.
-    * If you do not want to repeat a write without an answer, settle its number before the next read. A read alone proves
-      nothing: the delayed request may be applied after it. SESSION_EXPIRED and OUTCOME_FORGOTTEN also settle a number,
-      but do not say whether the write was applied.
-    * `acknowledged_through` closes all numbers up to it, used or not. The cluster deletes their outcomes, and refuses
-      requests under them with OUTCOME_FORGOTTEN. Acknowledge a number only after its answer has arrived, or if you have
-      given up the request.
-    * A session keeps at most 1,024 outcomes. One more closes the lowest used number and all numbers below it. So keep
-      fewer than 1,024 numbers between the lowest unacknowledged number and the highest.
-    * A session that is unused for `expires_after_ms` is deleted. If there are too many sessions or outcomes, the session
-      that was unused for longest is deleted earlier. After that, writes in this session are refused with
-      SESSION_EXPIRED. Only a read can show whether an earlier attempt was applied.
+    * Each number identifies one request: a database and a list of operations. The first request that the cluster
+      processes consumes the number, even if it fails. For example, after STALE_VERSION or DUPLICATE_KEY, send the
+      corrected request with a new number.
+    * Resending a request with the same number changes nothing, and returns the original result, even if that was an
+      error. Do this after a lost response, a timeout, OUTCOME_UNKNOWN, or an error that docs/errors.md marks as
+      retried.
+    * A different request with a used number is rejected with SEQUENCE_REUSED, and is not applied.
+    * A request without operations *settles* a number, which makes its outcome final. If the number was used, you get
+      the result of the earlier request. Otherwise, the number is consumed and `written` is empty, so a delayed request
+      with this number will never be applied.
+    * If a settling request returns an error, check its metadata for `final_outcome`. If the key is present, the write
+      was not applied, and never will be. If it is absent, only the settling request failed, and the outcome is still
+      unknown.
+    * If a write gets no response and you do not want to retry it, settle its number before your next read. A read
+      alone proves nothing, because the delayed write may be applied afterwards. SESSION_EXPIRED and OUTCOME_FORGOTTEN
+      also settle a number, but do not indicate whether the write was applied.
+    * `acknowledged_through` closes all numbers up to its value, whether used or not. The cluster deletes their
+      results, and rejects further requests that use them with OUTCOME_FORGOTTEN. Acknowledge a number only after you
+      have received its response or abandoned the request.
+    * A session stores at most 1,024 results. Exceeding this limit closes the lowest used number and all numbers below
+      it, so keep the range of unacknowledged numbers smaller than 1,024.
+    * A session expires when it has been unused for `expires_after_ms`. If there are too many sessions or results, the
+      least recently used session expires early. Its writes are then rejected with SESSION_EXPIRED, and only a read can
+      show whether an earlier attempt was applied.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -973,24 +978,26 @@ class WriteRequest(_message.Message):
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     session_id: _builtins.int
-    """0: no session. Then, after a lost answer, the request can be neither repeated nor settled safely. It may be applied
-    at any later time, even after a read that does not show it.
+    """The session, or 0 for none. Without a session, a write whose response is lost cannot be safely retried or
+    settled. It may be applied at any later time, even after a read that does not show it.
     """
     sequence: _builtins.int
     """Starts at 1. Numbers may arrive in any order."""
     acknowledged_through: _builtins.int
     """Must be less than `sequence`."""
     database_id: _builtins.int
-    """The `Database.id` that the name must still have. Otherwise the write is refused with DATABASE_REPLACED: in another
-    database, the record ids and versions that the client has read prove nothing. 0: any database of this name.
+    """The expected `Database.id`, or 0 to skip the check. On a mismatch, the write is rejected with DATABASE_REPLACED,
+    because the record ids and versions that the client read are meaningless in a different database.
     """
     statement_id: _builtins.int
-    """A random number that all writes of one statement share, also if they are repeated. The change log keeps it, so that
-    the statement can be found and undone. 0: the write is a statement of its own.
-    Put the hours since 1970 into its low 20 bits. Otherwise a search for the statement reads the whole archive.
+    """A random id shared by all writes of one statement, including retries. It is stored in the change log, so that the
+    statement can be found and undone. If 0, the write is a separate statement. Set the low 20 bits to the number of
+    hours since 1970, or a search for the statement has to read the whole archive.
     """
     statement_continues: _builtins.bool
-    """The statement has further writes. If a promotion comes before them, it names the statement as cut."""
+    """More writes of this statement will follow. If a standby is promoted before they arrive, the promotion reports the
+    statement as partially applied.
+    """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At least one operation, unless the request has a session."""
@@ -1064,21 +1071,23 @@ class ScanRequest(_message.Message):
     database: _builtins.str
     cluster: _builtins.int
     class_name: _builtins.str
-    """Includes sub-classes."""
+    """Includes subclasses."""
     whole_database: _builtins.bool
     """All record clusters, sorted by id."""
     consistency: Global___ReadConsistency.ValueType
     limit: _builtins.int
-    """0: no limit."""
+    """The maximum number of records, or 0 for no limit."""
     min_index: _builtins.int
-    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    """If set, the node waits until it has applied this log index before reading, or until the call times out."""
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum message size in bytes. Defaults to 4 MiB."""
     view: _builtins.int
-    """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    """The id of an open view to read from. If set, `consistency` and `min_index` are ignored. If 0, the current state
+    is read.
+    """
     @_builtins.property
     def after(self) -> Global___RecordId:
-        """Continue after this record of an earlier scan. Not set: from the start."""
+        """Resume an earlier scan after this record. If unset, the scan starts at the beginning."""
 
     def __init__(
         self,
@@ -1117,11 +1126,13 @@ class ScanResponse(_message.Message):
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     @_builtins.property
     def database(self) -> _databases_pb2.Database:
-        """Only in the first message. A definition that does not fit into the message is incomplete: see `Database`."""
+        """Set only in the first message. A definition that does not fit into the message is incomplete: see `Database`."""
 
     @_builtins.property
     def watch_token(self) -> _changes_pb2.WatchToken:
-        """Only in the first message, if the change log is on. Changes.Watch continues exactly after the state of this scan."""
+        """Pass this token to Changes.Watch to get all changes after this scan. Set only in the first message, and only if
+        the change log is enabled.
+        """
 
     def __init__(
         self,
@@ -1156,16 +1167,18 @@ class LookupRequest(_message.Message):
     index_name: _builtins.str
     consistency: Global___ReadConsistency.ValueType
     limit: _builtins.int
-    """Maximum number of records for each key. 0: 1,000."""
+    """The maximum number of records per key. Defaults to 1,000."""
     min_index: _builtins.int
-    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    """If set, the node waits until it has applied this log index before reading, or until the call times out."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     view: _builtins.int
-    """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    """The id of an open view to read from. If set, `consistency` and `min_index` are ignored. If 0, the current state
+    is read.
+    """
     definition_digest: _builtins.bytes
-    """`OpenViewResponse.definition_digest` of an earlier view. If the definition of the database has changed since, nothing
-    is read. Empty: any definition.
+    """An optional `OpenViewResponse.definition_digest` from an earlier view. If the database definition has changed
+    since then, nothing is read.
     """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -1201,7 +1214,7 @@ class LookupResponse(_message.Message):
     HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     has_same_definition: _builtins.bool
-    """The request has a `definition_digest`, and it is that of the state that was read."""
+    """True if the request specified a `definition_digest`, and it still matches."""
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupMatch]:
         """One match for each key, in order."""
@@ -1228,7 +1241,7 @@ class LookupMatch(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
     truncated: _builtins.bool
-    """There are more records than were returned, because of `limit` or the size of the answer."""
+    """There are more records than were returned, because of `limit` or the size of the response."""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     def __init__(
@@ -1258,9 +1271,11 @@ class ScanIndexRequest(_message.Message):
     index_name: _builtins.str
     consistency: Global___ReadConsistency.ValueType
     min_index: _builtins.int
-    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    """If set, the node waits until it has applied this log index before reading, or until the call times out."""
     view: _builtins.int
-    """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    """The id of an open view to read from. If set, `consistency` and `min_index` are ignored. If 0, the current state
+    is read.
+    """
     def __init__(
         self,
         *,
@@ -1368,27 +1383,29 @@ class ReadRangesRequest(_message.Message):
     database: _builtins.str
     index_name: _builtins.str
     descending: _builtins.bool
-    """Begin with the greatest key."""
+    """Return the entries in descending key order."""
     limit: _builtins.int
-    """Maximum number of entries. 0, or more than 10,000: 10,000. A page also ends at about 1 MiB."""
+    """The maximum number of entries. The default and upper limit is 10,000. A page is also limited to about 1 MiB."""
     entries_only: _builtins.bool
-    """Leave out the records."""
+    """Return only index entries, without their records."""
     after: _builtins.bytes
-    """For the next page: `continue_after` of the last answer. Ranges and direction must stay the same."""
+    """To get the next page, pass `continue_after` from the previous response, with the same ranges and direction."""
     consistency: Global___ReadConsistency.ValueType
     min_index: _builtins.int
-    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    """If set, the node waits until it has applied this log index before reading, or until the call times out."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     view: _builtins.int
-    """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    """The id of an open view to read from. If set, `consistency` and `min_index` are ignored. If 0, the current state
+    is read.
+    """
     definition_digest: _builtins.bytes
-    """`OpenViewResponse.definition_digest` of an earlier view. If the definition of the database has changed since, nothing
-    is read. Empty: any definition.
+    """An optional `OpenViewResponse.definition_digest` from an earlier view. If the database definition has changed
+    since then, nothing is read.
     """
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexRange]:
-        """At most 1,000. They must ascend and must not overlap, also with `descending`."""
+        """Up to 1,000 non-overlapping ranges. They must be in ascending order, even with `descending`."""
 
     def __init__(
         self,
@@ -1425,14 +1442,14 @@ class ReadRangesResponse(_message.Message):
     HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     continue_after: _builtins.bytes
-    """Not empty: there are more entries. Send the request again with this as `after`."""
+    """Pass this value as `after` to get the next page. Empty on the last page."""
     has_same_definition: _builtins.bool
-    """The request has a `definition_digest`, and it is that of the state that was read."""
+    """True if the request specified a `definition_digest`, and it still matches."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexEntry]: ...
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
-        """The record of each entry, unless the request has `entries_only`."""
+        """The record for each entry, unless the request sets `entries_only`."""
 
     def __init__(
         self,
@@ -1462,9 +1479,9 @@ class OpenViewRequest(_message.Message):
     database: _builtins.str
     consistency: Global___ReadConsistency.ValueType
     min_index: _builtins.int
-    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    """If set, the node waits until it has applied this log index before reading, or until the call times out."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     def __init__(
         self,
         *,
@@ -1491,17 +1508,17 @@ class OpenViewResponse(_message.Message):
     WATCH_TOKEN_FIELD_NUMBER: _builtins.int
     DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The log index of the state."""
+    """The log index of the view."""
     view: _builtins.int
     definition_digest: _builtins.bytes
-    """Identifies `database` without its numbers of records, for later reads without a view."""
+    """A digest of `database`, excluding record counts. Later reads without a view can use it to detect schema changes."""
     @_builtins.property
     def database(self) -> _databases_pb2.Database:
-        """The definition of the database in this state, with the number of records of each record cluster."""
+        """The database definition in this view, including the record count of each record cluster."""
 
     @_builtins.property
     def watch_token(self) -> _changes_pb2.WatchToken:
-        """Only if the change log is on. Changes.Watch continues exactly after this state."""
+        """Pass this token to Changes.Watch to get all changes after this view. Set only if the change log is enabled."""
 
     def __init__(
         self,

@@ -26,20 +26,21 @@ if _version_not_supported:
 
 
 class RecordsStub:
-    """Reads and writes of records. Offered by every node that is not drained. Only the leader accepts Write and
-    OpenSession. Other nodes refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    A message to the client has at most 4 MiB, which gRPC clients accept by default. To read larger records, set
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
-    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB are enough
+    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB is enough
     for every record.
 
-    Errors of all services: a call that fails has a google.rpc.Status with a google.rpc.ErrorInfo. Its `domain` is
-    "quiesce", its `reason` names the error (docs/errors.md), and its `metadata` has the fields of the error.
+    In all services, a failed call returns a google.rpc.Status that contains a google.rpc.ErrorInfo. Its `domain` is
+    "quiesce", its `reason` identifies the error (docs/errors.md), and its `metadata` contains the error's fields.
 
-    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. Then a
-    google.rpc.RetryInfo has the delay before a retry. If it is "false", the same request fails again, or its outcome is
-    unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have taken effect.
+    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. In
+    that case, a google.rpc.RetryInfo specifies the retry delay. If it is "false", either a retry would fail again, or
+    the outcome is unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have
+    taken effect.
     """
 
     def __init__(self, channel):
@@ -96,24 +97,25 @@ class RecordsStub:
 
 
 class RecordsServicer:
-    """Reads and writes of records. Offered by every node that is not drained. Only the leader accepts Write and
-    OpenSession. Other nodes refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    A message to the client has at most 4 MiB, which gRPC clients accept by default. To read larger records, set
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
-    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB are enough
+    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB is enough
     for every record.
 
-    Errors of all services: a call that fails has a google.rpc.Status with a google.rpc.ErrorInfo. Its `domain` is
-    "quiesce", its `reason` names the error (docs/errors.md), and its `metadata` has the fields of the error.
+    In all services, a failed call returns a google.rpc.Status that contains a google.rpc.ErrorInfo. Its `domain` is
+    "quiesce", its `reason` identifies the error (docs/errors.md), and its `metadata` contains the error's fields.
 
-    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. Then a
-    google.rpc.RetryInfo has the delay before a retry. If it is "false", the same request fails again, or its outcome is
-    unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have taken effect.
+    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. In
+    that case, a google.rpc.RetryInfo specifies the retry delay. If it is "false", either a retry would fail again, or
+    the outcome is unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have
+    taken effect.
     """
 
     def Get(self, request, context):
-        """Reads several records at one log index. `missing` lists the ids without a record.
+        """Reads several records at one log index. `missing` lists the ids that were not found.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -141,15 +143,15 @@ class RecordsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """Finds records by keys of an index.
+        """Looks up records by index key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Combine(self, request, context):
-        """Carries several independent requests, because a call costs more than a small read or write. They are executed at
-        the same time. Each has its own answer or error, which is sent as soon as it is known.
+        """Sends several independent requests in one call, because the call overhead exceeds the cost of a small read or
+        write. The requests run concurrently. Each gets its own response or error, which is sent as soon as it is ready.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -163,21 +165,21 @@ class RecordsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadRanges(self, request, context):
-        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view.
+        """Reads one page of index entries in the given ranges, with their records. Use the same view for all pages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenView(self, request, context):
-        """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
-        ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
-        scan runs at a time; others wait.
+        """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
+        Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
+        kind runs at a time, and others are queued.
 
-        The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
-        fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-        OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
-        view fail with VIEW_CLOSED. A backup does not end it.
+        The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
+        call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with
+        OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Reads from the
+        view then fail with VIEW_CLOSED. Backups do not close views.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -240,20 +242,21 @@ def add_RecordsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Records:
-    """Reads and writes of records. Offered by every node that is not drained. Only the leader accepts Write and
-    OpenSession. Other nodes refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    A message to the client has at most 4 MiB, which gRPC clients accept by default. To read larger records, set
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
-    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB are enough
+    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB is enough
     for every record.
 
-    Errors of all services: a call that fails has a google.rpc.Status with a google.rpc.ErrorInfo. Its `domain` is
-    "quiesce", its `reason` names the error (docs/errors.md), and its `metadata` has the fields of the error.
+    In all services, a failed call returns a google.rpc.Status that contains a google.rpc.ErrorInfo. Its `domain` is
+    "quiesce", its `reason` identifies the error (docs/errors.md), and its `metadata` contains the error's fields.
 
-    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. Then a
-    google.rpc.RetryInfo has the delay before a retry. If it is "false", the same request fails again, or its outcome is
-    unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have taken effect.
+    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. In
+    that case, a google.rpc.RetryInfo specifies the retry delay. If it is "false", either a retry would fail again, or
+    the outcome is unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have
+    taken effect.
     """
 
     @staticmethod

@@ -27,20 +27,21 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RecordsStub:
-    """Reads and writes of records. Offered by every node that is not drained. Only the leader accepts Write and
-    OpenSession. Other nodes refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    A message to the client has at most 4 MiB, which gRPC clients accept by default. To read larger records, set
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
-    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB are enough
+    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB is enough
     for every record.
 
-    Errors of all services: a call that fails has a google.rpc.Status with a google.rpc.ErrorInfo. Its `domain` is
-    "quiesce", its `reason` names the error (docs/errors.md), and its `metadata` has the fields of the error.
+    In all services, a failed call returns a google.rpc.Status that contains a google.rpc.ErrorInfo. Its `domain` is
+    "quiesce", its `reason` identifies the error (docs/errors.md), and its `metadata` contains the error's fields.
 
-    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. Then a
-    google.rpc.RetryInfo has the delay before a retry. If it is "false", the same request fails again, or its outcome is
-    unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have taken effect.
+    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. In
+    that case, a google.rpc.RetryInfo specifies the retry delay. If it is "false", either a retry would fail again, or
+    the outcome is unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have
+    taken effect.
     """
 
     @_typing.overload
@@ -48,7 +49,7 @@ class RecordsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RecordsAsyncStub: ...
     Get: _grpc.UnaryUnaryMultiCallable[_records_pb2.GetRequest, _records_pb2.GetResponse]
-    """Reads several records at one log index. `missing` lists the ids without a record."""
+    """Reads several records at one log index. `missing` lists the ids that were not found."""
     Write: _grpc.UnaryUnaryMultiCallable[_records_pb2.WriteRequest, _records_pb2.WriteResponse]
     """Applies a batch as one transaction: all operations or none."""
     OpenSession: _grpc.UnaryUnaryMultiCallable[_records_pb2.OpenSessionRequest, _records_pb2.OpenSessionResponse]
@@ -56,47 +57,48 @@ class RecordsStub:
     Scan: _grpc.UnaryStreamMultiCallable[_records_pb2.ScanRequest, _records_pb2.ScanResponse]
     """Streams the records of a record cluster, a class or a whole database, all at one log index."""
     Lookup: _grpc.UnaryUnaryMultiCallable[_records_pb2.LookupRequest, _records_pb2.LookupResponse]
-    """Finds records by keys of an index."""
+    """Looks up records by index key."""
     Combine: _grpc.UnaryStreamMultiCallable[_records_pb2.CombineRequest, _records_pb2.CombineResponse]
-    """Carries several independent requests, because a call costs more than a small read or write. They are executed at
-    the same time. Each has its own answer or error, which is sent as soon as it is known.
+    """Sends several independent requests in one call, because the call overhead exceeds the cost of a small read or
+    write. The requests run concurrently. Each gets its own response or error, which is sent as soon as it is ready.
     """
     ScanIndex: _grpc.UnaryStreamMultiCallable[_records_pb2.ScanIndexRequest, _records_pb2.ScanIndexResponse]
     """Streams the entries of an index in key order, all at one log index."""
     ReadRanges: _grpc.UnaryUnaryMultiCallable[_records_pb2.ReadRangesRequest, _records_pb2.ReadRangesResponse]
-    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view."""
+    """Reads one page of index entries in the given ranges, with their records. Use the same view for all pages."""
     OpenView: _grpc.UnaryStreamMultiCallable[_records_pb2.OpenViewRequest, _records_pb2.OpenViewResponse]
-    """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
-    ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
-    scan runs at a time; others wait.
+    """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
+    Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
+    kind runs at a time, and others are queued.
 
-    The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
-    fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-    OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
-    view fail with VIEW_CLOSED. A backup does not end it.
+    The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
+    call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with
+    OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Reads from the
+    view then fail with VIEW_CLOSED. Backups do not close views.
     """
 
 @_typing.type_check_only
 class RecordsAsyncStub(RecordsStub):
-    """Reads and writes of records. Offered by every node that is not drained. Only the leader accepts Write and
-    OpenSession. Other nodes refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    A message to the client has at most 4 MiB, which gRPC clients accept by default. To read larger records, set
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
-    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB are enough
+    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB is enough
     for every record.
 
-    Errors of all services: a call that fails has a google.rpc.Status with a google.rpc.ErrorInfo. Its `domain` is
-    "quiesce", its `reason` names the error (docs/errors.md), and its `metadata` has the fields of the error.
+    In all services, a failed call returns a google.rpc.Status that contains a google.rpc.ErrorInfo. Its `domain` is
+    "quiesce", its `reason` identifies the error (docs/errors.md), and its `metadata` contains the error's fields.
 
-    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. Then a
-    google.rpc.RetryInfo has the delay before a retry. If it is "false", the same request fails again, or its outcome is
-    unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have taken effect.
+    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. In
+    that case, a google.rpc.RetryInfo specifies the retry delay. If it is "false", either a retry would fail again, or
+    the outcome is unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have
+    taken effect.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Get: _aio.UnaryUnaryMultiCallable[_records_pb2.GetRequest, _records_pb2.GetResponse]  # type: ignore[assignment]
-    """Reads several records at one log index. `missing` lists the ids without a record."""
+    """Reads several records at one log index. `missing` lists the ids that were not found."""
     Write: _aio.UnaryUnaryMultiCallable[_records_pb2.WriteRequest, _records_pb2.WriteResponse]  # type: ignore[assignment]
     """Applies a batch as one transaction: all operations or none."""
     OpenSession: _aio.UnaryUnaryMultiCallable[_records_pb2.OpenSessionRequest, _records_pb2.OpenSessionResponse]  # type: ignore[assignment]
@@ -104,41 +106,42 @@ class RecordsAsyncStub(RecordsStub):
     Scan: _aio.UnaryStreamMultiCallable[_records_pb2.ScanRequest, _records_pb2.ScanResponse]  # type: ignore[assignment]
     """Streams the records of a record cluster, a class or a whole database, all at one log index."""
     Lookup: _aio.UnaryUnaryMultiCallable[_records_pb2.LookupRequest, _records_pb2.LookupResponse]  # type: ignore[assignment]
-    """Finds records by keys of an index."""
+    """Looks up records by index key."""
     Combine: _aio.UnaryStreamMultiCallable[_records_pb2.CombineRequest, _records_pb2.CombineResponse]  # type: ignore[assignment]
-    """Carries several independent requests, because a call costs more than a small read or write. They are executed at
-    the same time. Each has its own answer or error, which is sent as soon as it is known.
+    """Sends several independent requests in one call, because the call overhead exceeds the cost of a small read or
+    write. The requests run concurrently. Each gets its own response or error, which is sent as soon as it is ready.
     """
     ScanIndex: _aio.UnaryStreamMultiCallable[_records_pb2.ScanIndexRequest, _records_pb2.ScanIndexResponse]  # type: ignore[assignment]
     """Streams the entries of an index in key order, all at one log index."""
     ReadRanges: _aio.UnaryUnaryMultiCallable[_records_pb2.ReadRangesRequest, _records_pb2.ReadRangesResponse]  # type: ignore[assignment]
-    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view."""
+    """Reads one page of index entries in the given ranges, with their records. Use the same view for all pages."""
     OpenView: _aio.UnaryStreamMultiCallable[_records_pb2.OpenViewRequest, _records_pb2.OpenViewResponse]  # type: ignore[assignment]
-    """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
-    ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
-    scan runs at a time; others wait.
+    """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
+    Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
+    kind runs at a time, and others are queued.
 
-    The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
-    fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-    OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
-    view fail with VIEW_CLOSED. A backup does not end it.
+    The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
+    call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with
+    OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Reads from the
+    view then fail with VIEW_CLOSED. Backups do not close views.
     """
 
 class RecordsServicer(metaclass=_abc_1.ABCMeta):
-    """Reads and writes of records. Offered by every node that is not drained. Only the leader accepts Write and
-    OpenSession. Other nodes refuse them with NOT_LEADER, which has the address of the leader as `leader_address`.
+    """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
+    Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
-    A message to the client has at most 4 MiB, which gRPC clients accept by default. To read larger records, set
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read larger records, set
     `max_response_bytes` in the request, and the same limit in your gRPC client: for example grpc.MaxCallRecvMsgSize in
-    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB are enough
+    Go, or maxInboundMessageSize in Java. Otherwise the read fails with MAX_RESPONSE_BYTES_EXCEEDED. 16 MiB is enough
     for every record.
 
-    Errors of all services: a call that fails has a google.rpc.Status with a google.rpc.ErrorInfo. Its `domain` is
-    "quiesce", its `reason` names the error (docs/errors.md), and its `metadata` has the fields of the error.
+    In all services, a failed call returns a google.rpc.Status that contains a google.rpc.ErrorInfo. Its `domain` is
+    "quiesce", its `reason` identifies the error (docs/errors.md), and its `metadata` contains the error's fields.
 
-    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. Then a
-    google.rpc.RetryInfo has the delay before a retry. If it is "false", the same request fails again, or its outcome is
-    unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have taken effect.
+    `metadata["retryable"]` is "true" if the request had no effect, and may succeed later or at another address. In
+    that case, a google.rpc.RetryInfo specifies the retry delay. If it is "false", either a retry would fail again, or
+    the outcome is unknown. A call that ends without an ErrorInfo (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED) may have
+    taken effect.
     """
 
     @_abc_1.abstractmethod
@@ -147,7 +150,7 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _records_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_records_pb2.GetResponse, _abc.Awaitable[_records_pb2.GetResponse]]:
-        """Reads several records at one log index. `missing` lists the ids without a record."""
+        """Reads several records at one log index. `missing` lists the ids that were not found."""
 
     @_abc_1.abstractmethod
     def Write(
@@ -179,7 +182,7 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _records_pb2.LookupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_records_pb2.LookupResponse, _abc.Awaitable[_records_pb2.LookupResponse]]:
-        """Finds records by keys of an index."""
+        """Looks up records by index key."""
 
     @_abc_1.abstractmethod
     def Combine(
@@ -187,8 +190,8 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _records_pb2.CombineRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_records_pb2.CombineResponse], _abc.AsyncIterator[_records_pb2.CombineResponse]]:
-        """Carries several independent requests, because a call costs more than a small read or write. They are executed at
-        the same time. Each has its own answer or error, which is sent as soon as it is known.
+        """Sends several independent requests in one call, because the call overhead exceeds the cost of a small read or
+        write. The requests run concurrently. Each gets its own response or error, which is sent as soon as it is ready.
         """
 
     @_abc_1.abstractmethod
@@ -205,7 +208,7 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _records_pb2.ReadRangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_records_pb2.ReadRangesResponse, _abc.Awaitable[_records_pb2.ReadRangesResponse]]:
-        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view."""
+        """Reads one page of index entries in the given ranges, with their records. Use the same view for all pages."""
 
     @_abc_1.abstractmethod
     def OpenView(
@@ -213,14 +216,14 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _records_pb2.OpenViewRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_records_pb2.OpenViewResponse], _abc.AsyncIterator[_records_pb2.OpenViewResponse]]:
-        """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
-        ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
-        scan runs at a time; others wait.
+        """Opens a consistent view of the store, so that several reads see the same state. Pass the returned id as `view` to
+        Get, Lookup, ReadRanges, Scan or ScanIndex, on the same node and for the same database. Only one scan of each
+        kind runs at a time, and others are queued.
 
-        The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
-        fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-        OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
-        view fail with VIEW_CLOSED. A backup does not end it.
+        The view lasts as long as this call: after one response, the call stays open until the client cancels it. The
+        call fails with SCAN_STALLED if the view is unused for a minute (the node's `scan_stall` setting), with
+        OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Reads from the
+        view then fail with VIEW_CLOSED. Backups do not close views.
         """
 
 def add_RecordsServicer_to_server(servicer: RecordsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

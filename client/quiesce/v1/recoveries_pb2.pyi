@@ -27,9 +27,9 @@ class UploadRequest(_message.Message):
         FILE_NAME_FIELD_NUMBER: _builtins.int
         PASSPHRASE_FIELD_NUMBER: _builtins.int
         file_name: _builtins.str
-        """The name of the file in error messages."""
+        """The file name to use in error messages."""
         passphrase: _builtins.str
-        """Empty: the file is plain."""
+        """Empty if the file is not encrypted."""
         def __init__(
             self,
             *,
@@ -71,7 +71,7 @@ class UploadResponse(_message.Message):
     RECEIVED_FIELD_NUMBER: _builtins.int
     UPLOAD_ID_FIELD_NUMBER: _builtins.int
     received: _builtins.int
-    """Number of received bytes of the file."""
+    """The number of file bytes received so far."""
     upload_id: _builtins.str
     def __init__(
         self,

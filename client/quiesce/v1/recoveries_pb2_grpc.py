@@ -28,9 +28,8 @@ if _version_not_supported:
 
 
 class RecoveriesStub:
-    """Brings data from a backup into the running cluster, or undoes a statement.
-    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -52,18 +51,18 @@ class RecoveriesStub:
 
 
 class RecoveriesServicer:
-    """Brings data from a backup into the running cluster, or undoes a statement.
-    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def Run(self, request, context):
-        """Starts a recovery and streams its progress. The recovery is a job: it continues if the caller disconnects, and
-        another coordinator takes it over. The stream ends with status OK if the job succeeds, otherwise with its error.
+        """Starts a recovery job and streams its progress. The job continues if the caller disconnects, and another
+        coordinator can take it over. The stream ends with status OK if the job succeeds, and with the job's error
+        otherwise.
 
-        A dry run is no job. It changes nothing, and ends if the caller disconnects.
+        A dry run does not create a job. It changes nothing, and stops if the caller disconnects.
 
-        The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
+        The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
         RIGHT_READ.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -71,13 +70,14 @@ class RecoveriesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Upload(self, request_iterator, context):
-        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
-        caller has closed its side, the last answer has the id.
+        """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
+        the caller closes its side of the stream, the last response contains the `upload_id`.
 
-        The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-        this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
+        The file is kept while this call is open, for up to an hour. When a job starts using the file, the job takes
+        ownership and this call ends. Only the leading coordinator stores the file, so the job fails if another
+        coordinator takes over.
 
-        The caller chooses what the file contains, and so also needs RIGHT_WRITE.
+        This method also requires RIGHT_WRITE, because the caller controls the contents of the file.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -105,9 +105,8 @@ def add_RecoveriesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Recoveries:
-    """Brings data from a backup into the running cluster, or undoes a statement.
-    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

@@ -29,9 +29,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RecoveriesStub:
-    """Brings data from a backup into the running cluster, or undoes a statement.
-    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -39,55 +38,57 @@ class RecoveriesStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RecoveriesAsyncStub: ...
     Run: _grpc.UnaryStreamMultiCallable[_recovery_job_pb2.RecoverRequest, _jobs_pb2.JobProgress]
-    """Starts a recovery and streams its progress. The recovery is a job: it continues if the caller disconnects, and
-    another coordinator takes it over. The stream ends with status OK if the job succeeds, otherwise with its error.
+    """Starts a recovery job and streams its progress. The job continues if the caller disconnects, and another
+    coordinator can take it over. The stream ends with status OK if the job succeeds, and with the job's error
+    otherwise.
 
-    A dry run is no job. It changes nothing, and ends if the caller disconnects.
+    A dry run does not create a job. It changes nothing, and stops if the caller disconnects.
 
-    The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
+    The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
     RIGHT_READ.
     """
     Upload: _grpc.StreamStreamMultiCallable[_recoveries_pb2.UploadRequest, _recoveries_pb2.UploadResponse]
-    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
-    caller has closed its side, the last answer has the id.
+    """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
+    the caller closes its side of the stream, the last response contains the `upload_id`.
 
-    The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-    this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
+    The file is kept while this call is open, for up to an hour. When a job starts using the file, the job takes
+    ownership and this call ends. Only the leading coordinator stores the file, so the job fails if another
+    coordinator takes over.
 
-    The caller chooses what the file contains, and so also needs RIGHT_WRITE.
+    This method also requires RIGHT_WRITE, because the caller controls the contents of the file.
     """
 
 @_typing.type_check_only
 class RecoveriesAsyncStub(RecoveriesStub):
-    """Brings data from a backup into the running cluster, or undoes a statement.
-    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Run: _aio.UnaryStreamMultiCallable[_recovery_job_pb2.RecoverRequest, _jobs_pb2.JobProgress]  # type: ignore[assignment]
-    """Starts a recovery and streams its progress. The recovery is a job: it continues if the caller disconnects, and
-    another coordinator takes it over. The stream ends with status OK if the job succeeds, otherwise with its error.
+    """Starts a recovery job and streams its progress. The job continues if the caller disconnects, and another
+    coordinator can take it over. The stream ends with status OK if the job succeeds, and with the job's error
+    otherwise.
 
-    A dry run is no job. It changes nothing, and ends if the caller disconnects.
+    A dry run does not create a job. It changes nothing, and stops if the caller disconnects.
 
-    The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
+    The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
     RIGHT_READ.
     """
     Upload: _aio.StreamStreamMultiCallable[_recoveries_pb2.UploadRequest, _recoveries_pb2.UploadResponse]  # type: ignore[assignment]
-    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
-    caller has closed its side, the last answer has the id.
+    """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
+    the caller closes its side of the stream, the last response contains the `upload_id`.
 
-    The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-    this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
+    The file is kept while this call is open, for up to an hour. When a job starts using the file, the job takes
+    ownership and this call ends. Only the leading coordinator stores the file, so the job fails if another
+    coordinator takes over.
 
-    The caller chooses what the file contains, and so also needs RIGHT_WRITE.
+    This method also requires RIGHT_WRITE, because the caller controls the contents of the file.
     """
 
 class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
-    """Brings data from a backup into the running cluster, or undoes a statement.
-    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
-    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -96,12 +97,13 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         request: _recovery_job_pb2.RecoverRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_jobs_pb2.JobProgress], _abc.AsyncIterator[_jobs_pb2.JobProgress]]:
-        """Starts a recovery and streams its progress. The recovery is a job: it continues if the caller disconnects, and
-        another coordinator takes it over. The stream ends with status OK if the job succeeds, otherwise with its error.
+        """Starts a recovery job and streams its progress. The job continues if the caller disconnects, and another
+        coordinator can take it over. The stream ends with status OK if the job succeeds, and with the job's error
+        otherwise.
 
-        A dry run is no job. It changes nothing, and ends if the caller disconnects.
+        A dry run does not create a job. It changes nothing, and stops if the caller disconnects.
 
-        The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
+        The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
         RIGHT_READ.
         """
 
@@ -111,13 +113,14 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_recoveries_pb2.UploadRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_recoveries_pb2.UploadResponse], _abc.AsyncIterator[_recoveries_pb2.UploadResponse]]:
-        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
-        caller has closed its side, the last answer has the id.
+        """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
+        the caller closes its side of the stream, the last response contains the `upload_id`.
 
-        The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-        this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
+        The file is kept while this call is open, for up to an hour. When a job starts using the file, the job takes
+        ownership and this call ends. Only the leading coordinator stores the file, so the job fails if another
+        coordinator takes over.
 
-        The caller chooses what the file contains, and so also needs RIGHT_WRITE.
+        This method also requires RIGHT_WRITE, because the caller controls the contents of the file.
         """
 
 def add_RecoveriesServicer_to_server(servicer: RecoveriesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -33,10 +33,10 @@ class _OnConflictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnConflict
     ON_CONFLICT_FAIL: _OnConflict.ValueType  # 1
     """Change nothing if the plan has a conflict. Stop if one arises between steps."""
     ON_CONFLICT_SKIP: _OnConflict.ValueType  # 2
-    """Do the rest, and list what was left."""
+    """Skip and list the conflicts, and recover everything else."""
     ON_CONFLICT_OVERWRITE: _OnConflict.ValueType  # 3
-    """Replace later values, and skip the other conflicts. No record is deleted to free a key, and an undo revives no
-    record that was deleted later.
+    """Overwrite newer values, and skip other kinds of conflict. Records are never deleted to free a unique key, and an
+    undo never recreates a record that was deleted later.
     """
 
 class OnConflict(_OnConflict, metaclass=_OnConflictEnumTypeWrapper): ...
@@ -45,10 +45,10 @@ ON_CONFLICT_UNSPECIFIED: OnConflict.ValueType  # 0
 ON_CONFLICT_FAIL: OnConflict.ValueType  # 1
 """Change nothing if the plan has a conflict. Stop if one arises between steps."""
 ON_CONFLICT_SKIP: OnConflict.ValueType  # 2
-"""Do the rest, and list what was left."""
+"""Skip and list the conflicts, and recover everything else."""
 ON_CONFLICT_OVERWRITE: OnConflict.ValueType  # 3
-"""Replace later values, and skip the other conflicts. No record is deleted to free a key, and an undo revives no
-record that was deleted later.
+"""Overwrite newer values, and skip other kinds of conflict. Records are never deleted to free a unique key, and an
+undo never recreates a record that was deleted later.
 """
 Global___OnConflict: _TypeAlias = OnConflict  # noqa: Y015
 
@@ -60,46 +60,50 @@ class _RecordActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RecordAc
     DESCRIPTOR: _descriptor.EnumDescriptor
     RECORD_ACTION_UNSPECIFIED: _RecordAction.ValueType  # 0
     RECORD_ACTION_PUT_BACK: _RecordAction.ValueType  # 1
-    """It is missing, and gets its old id back."""
+    """The missing record is recreated with its old id."""
     RECORD_ACTION_OVERWRITE: _RecordAction.ValueType  # 2
-    """It differs, and gets its old fields back. A vertex keeps its newer edges."""
+    """The modified record is overwritten with its old fields. A vertex keeps its newer edges."""
     RECORD_ACTION_RELINK: _RecordAction.ValueType  # 3
     """Only the edges of this vertex change."""
     RECORD_ACTION_SKIP: _RecordAction.ValueType  # 4
-    """It has a conflict, and so some or all of its fields stay as they are."""
+    """Some or all fields are left unchanged because of a conflict."""
     RECORD_ACTION_OMIT: _RecordAction.ValueType  # 5
-    """This edge, or the lightweight edges to this vertex, would be broken. So they do not come back."""
+    """This edge, or the lightweight edges to this vertex, are not recovered because they would be broken."""
     RECORD_ACTION_CONFLICT: _RecordAction.ValueType  # 6
-    """It has a conflict, and so the recovery fails."""
+    """The record has a conflict that makes the recovery fail."""
     RECORD_ACTION_REVERT: _RecordAction.ValueType  # 8
-    """An undo gives their old values to the fields that the statement has changed."""
+    """An undo resets the fields that the statement changed to their old values."""
     RECORD_ACTION_DELETE: _RecordAction.ValueType  # 9
-    """An undo deletes it, because the statement has created it."""
+    """An undo deletes the record, because the statement created it."""
     RECORD_ACTION_WRITTEN_SINCE: _RecordAction.ValueType  # 10
-    """It was written after the statement, perhaps with values that were computed from wrong ones. They stay."""
+    """The record was written after the statement, possibly with values derived from incorrect data. These values are
+    kept.
+    """
 
 class RecordAction(_RecordAction, metaclass=_RecordActionEnumTypeWrapper):
-    """What the recovery of a part does with a record."""
+    """What a partial recovery does with a record."""
 
 RECORD_ACTION_UNSPECIFIED: RecordAction.ValueType  # 0
 RECORD_ACTION_PUT_BACK: RecordAction.ValueType  # 1
-"""It is missing, and gets its old id back."""
+"""The missing record is recreated with its old id."""
 RECORD_ACTION_OVERWRITE: RecordAction.ValueType  # 2
-"""It differs, and gets its old fields back. A vertex keeps its newer edges."""
+"""The modified record is overwritten with its old fields. A vertex keeps its newer edges."""
 RECORD_ACTION_RELINK: RecordAction.ValueType  # 3
 """Only the edges of this vertex change."""
 RECORD_ACTION_SKIP: RecordAction.ValueType  # 4
-"""It has a conflict, and so some or all of its fields stay as they are."""
+"""Some or all fields are left unchanged because of a conflict."""
 RECORD_ACTION_OMIT: RecordAction.ValueType  # 5
-"""This edge, or the lightweight edges to this vertex, would be broken. So they do not come back."""
+"""This edge, or the lightweight edges to this vertex, are not recovered because they would be broken."""
 RECORD_ACTION_CONFLICT: RecordAction.ValueType  # 6
-"""It has a conflict, and so the recovery fails."""
+"""The record has a conflict that makes the recovery fail."""
 RECORD_ACTION_REVERT: RecordAction.ValueType  # 8
-"""An undo gives their old values to the fields that the statement has changed."""
+"""An undo resets the fields that the statement changed to their old values."""
 RECORD_ACTION_DELETE: RecordAction.ValueType  # 9
-"""An undo deletes it, because the statement has created it."""
+"""An undo deletes the record, because the statement created it."""
 RECORD_ACTION_WRITTEN_SINCE: RecordAction.ValueType  # 10
-"""It was written after the statement, perhaps with values that were computed from wrong ones. They stay."""
+"""The record was written after the statement, possibly with values derived from incorrect data. These values are
+kept.
+"""
 Global___RecordAction: _TypeAlias = RecordAction  # noqa: Y015
 
 @_typing.final
@@ -125,48 +129,54 @@ class RecoverRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the main repository."""
+    """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
+    configured there are rejected. If empty, the main repository is used.
+    """
     snapshot_id: _builtins.str
-    """Empty: the newest snapshot of this cluster."""
+    """The snapshot to recover from. Defaults to this cluster's newest snapshot."""
     database: _builtins.str
     """The name of the database in the snapshot."""
     target_database: _builtins.str
-    """The name of the database in the cluster. Empty: the same name."""
+    """The name of the target database in the cluster. Defaults to `database`."""
     replace: _builtins.bool
-    """Only for a whole database: if the name is taken, the database that has it gets another name."""
+    """If the target database exists, rename it and put the recovered database in its place. Only for a whole database."""
     on_conflict: Global___OnConflict.ValueType
-    """Only for a part: what to do with later changes, taken keys and violated constraints. Not set: fail."""
+    """How a partial recovery handles later changes, duplicate keys and constraint violations. By default, it fails."""
     allow_steps: _builtins.bool
-    """Only for a part: write in steps if other clients keep changing the records of its atomic write."""
+    """Allow a partial recovery to write in several steps if concurrent changes keep its atomic write from succeeding."""
     dry_run: _builtins.bool
     """Check everything and report each change, but change nothing."""
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum message size in bytes. Defaults to 4 MiB."""
     source_cluster: _builtins.str
-    """The name or id of the cluster that `latest` means. Empty: this cluster, if the repository has its snapshots."""
+    """The name or id of the cluster that `latest` refers to. Defaults to this cluster, if the repository contains its
+    snapshots.
+    """
     request_id: _builtins.str
-    """An id that the caller chooses, at most 100 characters. A repeated request with the same id follows the same job."""
+    """An idempotency key of up to 100 characters. A retry with the same id follows the original job."""
     upload_id: _builtins.str
-    """Read the file that the caller has sent with Upload, in place of a repository."""
+    """Recover from a file that was sent with Upload, instead of from a repository."""
     expected_cluster_id: _builtins.str
-    """Refuse the request with WRONG_CLUSTER if the coordinator belongs to a cluster with another id. Empty: no check."""
+    """If set, a coordinator of any other cluster rejects the request with WRONG_CLUSTER."""
     change_limit: _builtins.int
-    """In the dry run of a part, send only about so many changes. 0: all."""
+    """The approximate maximum number of changes to report in the dry run of a partial recovery, or 0 for no limit."""
     @_builtins.property
     def selection(self) -> Global___RecoverySelection:
-        """Not set: the whole database."""
+        """The classes and records for a partial recovery. If unset, the whole database is recovered."""
 
     @_builtins.property
     def undo(self) -> Global___UndoSelection:
-        """Undo statements. That is a part, too. The coordinator chooses the snapshot, and `database` may be empty."""
+        """The statements to undo. An undo is a partial recovery. The coordinator chooses the snapshot, and `database` may
+        be empty.
+        """
 
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
-        """Recover the state at this target, and not that of the snapshot."""
+        """Recover to this point in time, instead of to the time of the snapshot."""
 
     @_builtins.property
     def point(self) -> _recovery_target_pb2.ResolvedTarget:
-        """What `at` means. The coordinator sets it once for each job, and ignores it in a request."""
+        """The recovery point that `at` resolves to. The coordinator sets it once per job. Ignored in requests."""
 
     def __init__(
         self,
@@ -200,7 +210,7 @@ Global___RecoverRequest: _TypeAlias = RecoverRequest  # noqa: Y015
 
 @_typing.final
 class RecoverySelection(_message.Message):
-    """A part of a database."""
+    """Selects the records for a partial recovery."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -209,7 +219,7 @@ class RecoverySelection(_message.Message):
     WHERE_FIELD_NUMBER: _builtins.int
     WITH_LINKS_FIELD_NUMBER: _builtins.int
     where: _builtins.str
-    """A condition in SQL. It is tested on the snapshot."""
+    """An SQL condition, evaluated against the records in the snapshot."""
     with_links: _builtins.int
     """Also recover missing records that the selected ones link to, up to this depth."""
     @_builtins.property
@@ -234,7 +244,7 @@ Global___RecoverySelection: _TypeAlias = RecoverySelection  # noqa: Y015
 
 @_typing.final
 class UndoSelection(_message.Message):
-    """Statements or transactions of one database in the history of this cluster: by their ids, or by time."""
+    """Selects statements or transactions from the history of one database in this cluster, by id or by time."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -246,8 +256,9 @@ class UndoSelection(_message.Message):
     user: _builtins.str
     """Only the statements of this user."""
     since_ms: _builtins.int
-    """Without ids: each statement that wrote between these Unix milliseconds, as a whole. `until_ms` 0: until now. This
-    needs `user`, or a database and `until_ms`. It never selects an undo.
+    """If no ids are given, selects every statement that wrote between `since_ms` and `until_ms`, in Unix milliseconds.
+    `until_ms` defaults to now. Statements are selected in full, and undos are never selected. Requires either
+    `user`, or both a database and `until_ms`.
     """
     until_ms: _builtins.int
     @_builtins.property
@@ -256,7 +267,7 @@ class UndoSelection(_message.Message):
 
     @_builtins.property
     def resolved(self) -> Global___ResolvedUndo:
-        """The coordinator sets it once for each job, and ignores it in a request."""
+        """The selected statements. The coordinator sets this field once per job. Ignored in requests."""
 
     def __init__(
         self,
@@ -279,7 +290,7 @@ Global___UndoSelection: _TypeAlias = UndoSelection  # noqa: Y015
 
 @_typing.final
 class ResolvedUndo(_message.Message):
-    """The statements that an UndoSelection means."""
+    """The statements that an UndoSelection resolves to."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -293,12 +304,12 @@ class ResolvedUndo(_message.Message):
     LATER_RANGES_FIELD_NUMBER: _builtins.int
     UNARCHIVED_RANGE_FIELD_NUMBER: _builtins.int
     had_steps: _builtins.bool
-    """One of the statements took several writes."""
+    """Whether any of the statements consisted of several writes."""
     database_id: _builtins.int
-    """The `Database.id` that the statements have changed."""
+    """The `Database.id` of the database that the statements changed."""
     @_builtins.property
     def total(self) -> _history_pb2.StatementSummary:
-        """The sum of the statements, with the id of the oldest."""
+        """The combined summary of all statements, with the id of the oldest."""
 
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -306,17 +317,17 @@ class ResolvedUndo(_message.Message):
 
     @_builtins.property
     def schema_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The selected changes of the schema. They cannot be undone, so the undo fails or skips them."""
+        """The selected schema changes. They cannot be undone, so the undo fails or skips them."""
 
     @_builtins.property
     def earlier_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
-        """The history from the recovery point to the first write of the statements. Empty, unless they are between a
+        """The history from the recovery point to the first selected write. Empty unless the statements ran between a
         promotion and the first snapshot after it.
         """
 
     @_builtins.property
     def selected_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
-        """The history from their first write to their last one."""
+        """The history from the first selected write to the last."""
 
     @_builtins.property
     def later_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
@@ -324,8 +335,8 @@ class ResolvedUndo(_message.Message):
 
     @_builtins.property
     def unarchived_range(self) -> Global___ArchiveRange:
-        """Set if the cluster has no archive yet, and no database has changed since its promotion. Only an attempt that
-        continues an interrupted one needs these changes.
+        """Set if the cluster has no archive yet, and no database has changed since its promotion. These changes are needed
+        only to resume an interrupted attempt.
         """
 
     def __init__(
@@ -363,7 +374,7 @@ class ArchiveRange(_message.Message):
     def after(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def until(self) -> _changes_pb2.ChangePosition:
-        """Not set: up to the end of the archive."""
+        """If unset, the range extends to the end of the archive."""
 
     def __init__(
         self,
@@ -382,7 +393,7 @@ Global___ArchiveRange: _TypeAlias = ArchiveRange  # noqa: Y015
 
 @_typing.final
 class Recovery(_message.Message):
-    """What only the job of a recovery or an undo has."""
+    """The details of a recovery or undo job."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -393,10 +404,10 @@ class Recovery(_message.Message):
     VERSION_FLOOR_FIELD_NUMBER: _builtins.int
     START_INDEX_FIELD_NUMBER: _builtins.int
     writing: _builtins.bool
-    """The job may have begun to write."""
+    """Whether the job may have started writing."""
     version_floor: _builtins.int
-    """A recovery in steps, or with OVERWRITE, gives its records at least this version. A job with the same request as an
-    unfinished one inherits it, and so recognises them. 0: nothing is written yet.
+    """The minimum version of records written by a multi-step or OVERWRITE recovery, or 0 if nothing was written yet. A
+    job that repeats an unfinished request inherits this value, so that it can recognise the records already written.
     """
     start_index: _builtins.int
     """The log index of the last read before the first write. It is set and inherited with `version_floor`."""
@@ -408,7 +419,7 @@ class Recovery(_message.Message):
     def progress(self) -> Global___RecoveryProgress: ...
     @_builtins.property
     def report(self) -> Global___RecoveryReport:
-        """Only with SUCCEEDED."""
+        """Set only if the job succeeded."""
 
     def __init__(
         self,
@@ -436,9 +447,9 @@ class RecoveryProgress(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     step: _builtins.str
-    """For people: what the recovery does now, such as `load`."""
+    """The current step, such as `load`, for display."""
     done: _builtins.int
-    """In records. `total` is 0 if the step has no progress."""
+    """Progress in records. `total` is 0 if the step does not report progress."""
     total: _builtins.int
     def __init__(
         self,
@@ -457,7 +468,7 @@ Global___RecoveryProgress: _TypeAlias = RecoveryProgress  # noqa: Y015
 
 @_typing.final
 class RecoveryReport(_message.Message):
-    """What a recovery has done, or what a dry run would do. It has no values of records."""
+    """What a recovery did or, in a dry run, would do. It contains no record values."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -467,11 +478,11 @@ class RecoveryReport(_message.Message):
     PART_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
-    """The database in the cluster."""
+    """The target database."""
     records: _builtins.int
     """The number of records that were written."""
     statement_id: _builtins.int
-    """For a part: the id of its writes in the history, with which they can be undone. 0: nothing was written."""
+    """The statement id of a partial recovery, which you can use to undo it, or 0 if nothing was written."""
     @_builtins.property
     def whole_database(self) -> Global___WholeDatabaseReport: ...
     @_builtins.property
@@ -503,11 +514,12 @@ class WholeDatabaseReport(_message.Message):
     REPLACED_RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_INDEXES_FIELD_NUMBER: _builtins.int
     replaced_database: _builtins.str
-    """The database that had the name: its new name, in a dry run its present one, and its records. Empty: there is none."""
+    """The new name of the replaced database, or its current name in a dry run. Empty if no database is replaced."""
     replaced_records: _builtins.int
+    """The number of records in the replaced database."""
     @_builtins.property
     def missing_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Indexes that the snapshot lacks, because they were being built or had failed."""
+        """Indexes that are missing from the snapshot, because their build was still running or had failed."""
 
     def __init__(
         self,
@@ -526,7 +538,7 @@ Global___WholeDatabaseReport: _TypeAlias = WholeDatabaseReport  # noqa: Y015
 
 @_typing.final
 class PartReport(_message.Message):
-    """The numbers are of records."""
+    """The result of a partial recovery or an undo, as record counts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -546,33 +558,36 @@ class PartReport(_message.Message):
     OTHERS_WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
     SKIPPED_RECORDS_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
-    """Those of the selection in the snapshot, without the records that edges and links bring."""
+    """The snapshot records that match the selection, excluding records that were added by following edges and links."""
     put_back: _builtins.int
-    """As in RecordAction."""
+    """The number of records for each action: see RecordAction."""
     overwritten: _builtins.int
     relinked: _builtins.int
     skipped: _builtins.int
     omitted: _builtins.int
     dangling_links: _builtins.int
-    """The links from records that are put back or overwritten to records that stay missing."""
+    """The number of links from recreated or overwritten records to records that are still missing."""
     created_class_count: _builtins.int
     atomic: _builtins.bool
-    """All records change in one write. False: clients can see a part of the changes, and so can an interrupted recovery."""
+    """Whether all records change in one write. If false, partial changes can be visible during the recovery, or after
+    an interruption.
+    """
     reverted: _builtins.int
-    """Only in an undo, as in RecordAction. `overwritten` and `skipped` then count the records with conflicts."""
+    """Set only for an undo: see RecordAction. In an undo, `overwritten` and `skipped` count the records with conflicts."""
     deleted: _builtins.int
     written_since: _builtins.int
-    """The records that were written after the undone statements, or after an unfinished recovery. Only in the dry run of
-    an undo: the other records of the database that were, up to 10,000.
-    """
+    """The records that were written after the undone statements, or after an unfinished recovery."""
     others_written_since: _builtins.int
+    """Other records in the database that were written afterwards, up to 10,000. Set only in the dry run of an undo."""
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first 20 of the dropped classes that come back, and the number of all. They are created before the first write."""
+        """The first 20 dropped classes that are recreated, which happens before the first write. `created_class_count` is
+        the total.
+        """
 
     @_builtins.property
     def skipped_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord]:
-        """The first 1,000 of the skipped and omitted records, with the reasons, without fields. A dry run streams all."""
+        """The first 1,000 skipped or omitted records, with reasons but without fields. A dry run streams all of them."""
 
     def __init__(
         self,
@@ -603,7 +618,7 @@ Global___PartReport: _TypeAlias = PartReport  # noqa: Y015
 
 @_typing.final
 class PartChanges(_message.Message):
-    """Some changes of the recovery of a part. Conflicts come first. A record can have several actions."""
+    """A batch of planned changes in a partial recovery, with conflicts first. A record can have several actions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -636,13 +651,13 @@ class PlannedRecord(_message.Message):
     class_name: _builtins.str
     action: Global___RecordAction.ValueType
     detail: _builtins.str
-    """For people: the reason of CONFLICT, SKIP and OMIT, or who has written the record since."""
+    """A human-readable reason for CONFLICT, SKIP or OMIT, or who wrote the record later."""
     more_fields: _builtins.int
     @_builtins.property
     def id(self) -> _records_pb2.RecordId: ...
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.FieldChange]:
-        """The first 20 fields that differ, with their live and their new values, and the number of the others."""
+        """The first 20 fields that differ, with their current and new values. `more_fields` counts the remaining fields."""
 
     def __init__(
         self,

@@ -21,10 +21,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class RecoveryTarget(_message.Message):
-    """A recovery point between snapshots, as a user names it. It needs the archive of a continuous backup.
+    """The target of a point-in-time recovery, as specified by the user. It requires continuous backup.
 
-    A request with a target also has a snapshot id. With `latest`, the coordinator chooses the snapshot. With an id, the
-    changes are laid over that snapshot.
+    A request with a target also specifies a snapshot id. With `latest`, the coordinator chooses the base snapshot.
+    With an explicit id, the archived changes are replayed on top of that snapshot.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -36,7 +36,7 @@ class RecoveryTarget(_message.Message):
     time_ms: _builtins.int
     """Unix milliseconds. The state after the last change up to this time."""
     end: _builtins.bool
-    """The newest state that the repository can restore."""
+    """The latest state that can be restored from the repository."""
     before_statement: _builtins.int
     """The state before the first change of the statement with this id."""
     @_builtins.property
@@ -63,7 +63,7 @@ Global___RecoveryTarget: _TypeAlias = RecoveryTarget  # noqa: Y015
 
 @_typing.final
 class ResolvedTarget(_message.Message):
-    """What a target means: a snapshot, and the archived changes after it up to a position."""
+    """The recovery point that a target resolves to: a snapshot, plus the archived changes up to a position."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -76,14 +76,16 @@ class ResolvedTarget(_message.Message):
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
     time_ms: _builtins.int
-    """Unix milliseconds: a time at which the cluster had this state."""
+    """A time at which the cluster was in this state, in Unix milliseconds."""
     fallback_snapshot_id: _builtins.str
-    """An earlier snapshot that gives the same position, in case `snapshot_id` is damaged. Empty: there is none."""
+    """An earlier snapshot from which the same position can be restored if `snapshot_id` is damaged. Empty if there is
+    none.
+    """
     @_builtins.property
     def position(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For people. For example, the position is inside a statement, or a gap follows it."""
+        """Human-readable warnings, for example that the position is in the middle of a statement, or is followed by a gap."""
 
     def __init__(
         self,

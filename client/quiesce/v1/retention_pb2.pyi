@@ -32,10 +32,10 @@ class RetentionDecision(_message.Message):
     """The time of the snapshot's log position, in Unix milliseconds."""
     keep: _builtins.bool
     repository: _builtins.str
-    """The name of the repository that has the snapshot. Only in the answers of `Plan` and `Apply`."""
+    """The name of the repository that contains the snapshot. Set only by `Plan` and `Apply`."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """All reasons for keeping it, or for deleting it."""
+        """All reasons why the snapshot is kept or deleted."""
 
     def __init__(
         self,
@@ -64,9 +64,9 @@ class PlanRetentionRequest(_message.Message):
     AFTER_NEXT_RUN_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     after_next_run: _builtins.bool
     """Plan for the time after the next scheduled backup, as if it had succeeded."""
     def __init__(
@@ -92,7 +92,7 @@ class PlanRetentionResponse(_message.Message):
     DECISIONS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def decisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetentionDecision]:
         """Newest first."""
@@ -132,7 +132,7 @@ Global___ApplyRetentionRequest: _TypeAlias = ApplyRetentionRequest  # noqa: Y015
 
 @_typing.final
 class ApplyRetentionResponse(_message.Message):
-    """If the answer would have more than 4 MiB, `decisions` is missing; if necessary, `refused` and `removed` too."""
+    """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `rejected` and `removed`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -196,12 +196,14 @@ class CollectGarbageRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the main repository."""
+    """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
+    configured there are rejected. If empty, the main repository is used.
+    """
     dry_run: _builtins.bool
     """Delete nothing, and report what would be deleted."""
     grace_ms: _builtins.int
-    """How long an object stays after the last snapshot that needs it. Not set: the coordinator's default.
-    A shorter time than that needs RIGHT_PURGE, except in a dry run.
+    """How long to keep an object after no snapshot references it any more. If unset, the coordinator's default is used.
+    A period shorter than the default requires RIGHT_PURGE, except in a dry run.
     """
     def __init__(
         self,
@@ -232,10 +234,10 @@ class CollectGarbageResponse(_message.Message):
     removed: _builtins.int
     removed_bytes: _builtins.int
     waiting: _builtins.int
-    """Objects that are not deleted yet. Their grace period is not over, or a running backup may use them."""
+    """Objects that were kept because their grace period has not expired, or because a running backup may use them."""
     waiting_bytes: _builtins.int
     superseded: _builtins.bool
-    """Another collection was running, and this one stopped."""
+    """True if this run stopped because another garbage collection was running."""
     def __init__(
         self,
         *,

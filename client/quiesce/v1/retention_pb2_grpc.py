@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class RetentionStub:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
-    every coordinator. An answer has at most 4 MiB, unless the request allows more.
+    """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -54,8 +54,8 @@ class RetentionStub:
 
 
 class RetentionServicer:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
-    every coordinator. An answer has at most 4 MiB, unless the request allows more.
+    """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def Plan(self, request, context):
@@ -73,7 +73,8 @@ class RetentionServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Collect(self, request, context):
-        """Finds the objects that no snapshot needs, and deletes those whose grace period is over.
+        """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
+        expires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,8 +107,8 @@ def add_RetentionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Retention:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
-    every coordinator. An answer has at most 4 MiB, unless the request allows more.
+    """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

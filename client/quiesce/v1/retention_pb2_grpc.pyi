@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RetentionStub:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
-    every coordinator. An answer has at most 4 MiB, unless the request allows more.
+    """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -40,12 +40,14 @@ class RetentionStub:
     Apply: _grpc.UnaryUnaryMultiCallable[_retention_pb2.ApplyRetentionRequest, _retention_pb2.ApplyRetentionResponse]
     """Deletes the snapshots of a policy that its rules do not keep."""
     Collect: _grpc.UnaryUnaryMultiCallable[_retention_pb2.CollectGarbageRequest, _retention_pb2.CollectGarbageResponse]
-    """Finds the objects that no snapshot needs, and deletes those whose grace period is over."""
+    """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
+    expires.
+    """
 
 @_typing.type_check_only
 class RetentionAsyncStub(RetentionStub):
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
-    every coordinator. An answer has at most 4 MiB, unless the request allows more.
+    """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -54,11 +56,13 @@ class RetentionAsyncStub(RetentionStub):
     Apply: _aio.UnaryUnaryMultiCallable[_retention_pb2.ApplyRetentionRequest, _retention_pb2.ApplyRetentionResponse]  # type: ignore[assignment]
     """Deletes the snapshots of a policy that its rules do not keep."""
     Collect: _aio.UnaryUnaryMultiCallable[_retention_pb2.CollectGarbageRequest, _retention_pb2.CollectGarbageResponse]  # type: ignore[assignment]
-    """Finds the objects that no snapshot needs, and deletes those whose grace period is over."""
+    """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
+    expires.
+    """
 
 class RetentionServicer(metaclass=_abc_1.ABCMeta):
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
-    every coordinator. An answer has at most 4 MiB, unless the request allows more.
+    """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
+    coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -83,6 +87,8 @@ class RetentionServicer(metaclass=_abc_1.ABCMeta):
         request: _retention_pb2.CollectGarbageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_retention_pb2.CollectGarbageResponse, _abc.Awaitable[_retention_pb2.CollectGarbageResponse]]:
-        """Finds the objects that no snapshot needs, and deletes those whose grace period is over."""
+        """Runs garbage collection: finds objects that no snapshot references, and deletes them once their grace period
+        expires.
+        """
 
 def add_RetentionServicer_to_server(servicer: RetentionServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -29,7 +29,7 @@ class ListRepositoryNamesRequest(_message.Message):
 
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     def __init__(
         self,
         *,
@@ -65,7 +65,7 @@ Global___ListRepositoryNamesResponse: _TypeAlias = ListRepositoryNamesResponse  
 
 @_typing.final
 class ReadableSnapshot(_message.Message):
-    """What a reader of records may know about a snapshot."""
+    """The snapshot metadata that is visible to users who can read records."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -79,12 +79,12 @@ class ReadableSnapshot(_message.Message):
     cluster_id: _builtins.str
     cluster_name: _builtins.str
     complete: _builtins.bool
-    """The snapshot has all databases that the cluster had."""
+    """Whether the snapshot contains all of the cluster's databases."""
     @_builtins.property
     def log_position(self) -> _node_pb2.CheckpointPosition: ...
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only those that the caller may read."""
+        """The databases in the snapshot that the caller may read."""
 
     def __init__(
         self,
@@ -113,9 +113,9 @@ class ListReadableSnapshotsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     def __init__(
         self,
         *,
@@ -138,7 +138,7 @@ class ListReadableSnapshotsResponse(_message.Message):
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadableSnapshot]: ...
     def __init__(
@@ -167,16 +167,18 @@ class OpenSnapshotDatabaseRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
-    """`latest`: the newest snapshot that contains all databases of this cluster, or of the cluster `source_cluster`."""
+    """A snapshot id, or `latest` for the newest snapshot that contains all databases of this cluster or of
+    `source_cluster`.
+    """
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     source_cluster: _builtins.str
     """As in GetSnapshotRequest."""
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
-        """Open the database as it was at this target. The coordinator then reads all changes since the snapshot. If that
-        fails with SNAPSHOT_READ_TIMEOUT, it continues, and the call can be repeated.
+        """Open the database as of this point in time, for which the coordinator reads all changes since the snapshot. If
+        the call fails with SNAPSHOT_READ_TIMEOUT, reading continues in the background, and you can retry.
         """
 
     def __init__(
@@ -207,20 +209,20 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     FROM_ENCRYPTED_REPOSITORY_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
-    """A manifest that describes only this database: without packs, policies, users and repositories. The content id, the
-    table and the totals are those of no snapshot. For a program that writes the segments into a snapshot of its own.
+    """A manifest for this database alone, for programs that write the segments into their own snapshot. It omits packs,
+    policies, users and repositories. Its content id, table and totals do not correspond to any snapshot.
     """
     from_encrypted_repository: _builtins.bool
-    """The repository is encrypted. A program that saves the records should encrypt them too, unless its user objects."""
+    """Whether the repository is encrypted. If so, a program that saves the records should encrypt them by default."""
     @_builtins.property
     def snapshot(self) -> Global___ReadableSnapshot: ...
     @_builtins.property
     def database(self) -> _databases_pb2.Database:
-        """With its id, the numbers of records, the next positions and `allocation`."""
+        """The definition, including the database id, record counts, next positions and `allocation`."""
 
     @_builtins.property
     def point(self) -> _recovery_target_pb2.ResolvedTarget:
-        """What `at` means. `snapshot` then has the log position and the databases of this point."""
+        """The recovery point that `at` resolves to. If set, `snapshot` shows the log position and databases at that point."""
 
     def __init__(
         self,
@@ -241,7 +243,7 @@ Global___OpenSnapshotDatabaseResponse: _TypeAlias = OpenSnapshotDatabaseResponse
 
 @_typing.final
 class SnapshotPage(_message.Message):
-    """The records at 1,024 successive positions of a record cluster."""
+    """The records at 1,024 consecutive positions in a record cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -253,7 +255,7 @@ class SnapshotPage(_message.Message):
     page: _builtins.int
     """The first position, divided by 1,024."""
     digest: _builtins.bytes
-    """Equal for equal records and versions. This field and the next one are ignored in requests."""
+    """Pages with identical records and versions have the same digest. `digest` and `records` are ignored in requests."""
     records: _builtins.int
     def __init__(
         self,
@@ -285,12 +287,12 @@ class ListSnapshotPagesRequest(_message.Message):
     snapshot_id: _builtins.str
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     skip: _builtins.int
-    """The number of pages to leave out, because earlier answers had them."""
+    """The number of pages to skip, for pagination."""
     @_builtins.property
     def until(self) -> _changes_pb2.ChangePosition:
-        """`point.position` in the answer of Open."""
+        """`point.position` from the Open response."""
 
     def __init__(
         self,
@@ -317,7 +319,7 @@ class ListSnapshotPagesResponse(_message.Message):
     PAGES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     total: _builtins.int
-    """The number of all pages of the database."""
+    """The total number of pages in the database."""
     @_builtins.property
     def pages(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotPage]: ...
     def __init__(
@@ -349,14 +351,14 @@ class ReadSnapshotPagesRequest(_message.Message):
     snapshot_id: _builtins.str
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     skip: _builtins.int
-    """The number of records to leave out, because earlier answers had them."""
+    """The number of records to skip, for pagination."""
     @_builtins.property
     def pages(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotPage]: ...
     @_builtins.property
     def until(self) -> _changes_pb2.ChangePosition:
-        """`point.position` in the answer of Open."""
+        """`point.position` from the Open response."""
 
     def __init__(
         self,
@@ -391,14 +393,14 @@ class GetSnapshotRecordsRequest(_message.Message):
     snapshot_id: _builtins.str
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedCompositeFieldContainer[_records_pb2.RecordId]:
         """At most 10,000."""
 
     @_builtins.property
     def until(self) -> _changes_pb2.ChangePosition:
-        """`point.position` in the answer of Open."""
+        """`point.position` from the Open response."""
 
     def __init__(
         self,
@@ -451,9 +453,9 @@ class ReadSnapshotSegmentsRequest(_message.Message):
     snapshot_id: _builtins.str
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     skip: _builtins.int
-    """The number of segments to leave out, because earlier answers had them."""
+    """The number of segments to skip, for pagination."""
     def __init__(
         self,
         *,
@@ -478,7 +480,7 @@ class ReadSnapshotSegmentsResponse(_message.Message):
     SEGMENTS_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     total: _builtins.int
-    """The number of all segments of the database."""
+    """The total number of segments in the database."""
     @_builtins.property
     def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotSegment]:
         """In the order of the page table."""
@@ -499,7 +501,7 @@ Global___ReadSnapshotSegmentsResponse: _TypeAlias = ReadSnapshotSegmentsResponse
 
 @_typing.final
 class SnapshotSegment(_message.Message):
-    """A row of the page table, with the bytes that it names. The coordinator has checked them."""
+    """A page table entry with the data that it references, which the coordinator has verified."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -513,7 +515,7 @@ class SnapshotSegment(_message.Message):
     CHECKSUM_FIELD_NUMBER: _builtins.int
     FRAME_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
-    """-1: the definition (page 0), or owners of DICTIONARY keys."""
+    """The record cluster id, or -1 for the definition (page 0) and for DICTIONARY key owners."""
     page: _builtins.int
     segment: _builtins.int
     digest: _builtins.bytes

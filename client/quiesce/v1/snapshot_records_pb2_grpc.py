@@ -27,17 +27,18 @@ if _version_not_supported:
 
 
 class SnapshotRecordsStub:
-    """The records in snapshots, for callers without the credentials of the repository. Offered by every coordinator, whether
-    it leads or not. An answer has at most 4 MiB, unless the request allows more. 24 MiB are always enough.
+    """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
+    enough.
 
-    Call Open first, and give its snapshot id to the other methods. The coordinator keeps no session, so any call can be
-    repeated at any coordinator. A reader does not pin the snapshot: after its deletion, calls fail with SNAPSHOT_DELETED.
-    Repeat a call that fails with SERVER_OVERLOADED.
+    Call Open first, and pass the returned snapshot id to the other methods. There is no session state, so any call can
+    be retried on any coordinator. Reading does not pin the snapshot: if it is deleted, calls fail with
+    SNAPSHOT_DELETED. Retry calls that fail with SERVER_OVERLOADED.
 
-    The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
-    this cluster count as this cluster if they had its name, up to the log index at which it was restored.
+    The caller needs RIGHT_READ on the database. Reading another cluster's snapshot also requires RIGHT_RESTORE. An
+    ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
     """
 
     def __init__(self, channel):
@@ -89,17 +90,18 @@ class SnapshotRecordsStub:
 
 
 class SnapshotRecordsServicer:
-    """The records in snapshots, for callers without the credentials of the repository. Offered by every coordinator, whether
-    it leads or not. An answer has at most 4 MiB, unless the request allows more. 24 MiB are always enough.
+    """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
+    enough.
 
-    Call Open first, and give its snapshot id to the other methods. The coordinator keeps no session, so any call can be
-    repeated at any coordinator. A reader does not pin the snapshot: after its deletion, calls fail with SNAPSHOT_DELETED.
-    Repeat a call that fails with SERVER_OVERLOADED.
+    Call Open first, and pass the returned snapshot id to the other methods. There is no session state, so any call can
+    be retried on any coordinator. Reading does not pin the snapshot: if it is deleted, calls fail with
+    SNAPSHOT_DELETED. Retry calls that fail with SERVER_OVERLOADED.
 
-    The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
-    this cluster count as this cluster if they had its name, up to the log index at which it was restored.
+    The caller needs RIGHT_READ on the database. Reading another cluster's snapshot also requires RIGHT_RESTORE. An
+    ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
     """
 
     def ListRepositories(self, request, context):
@@ -110,7 +112,7 @@ class SnapshotRecordsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Returns the snapshots of this cluster that have a database which the caller may read, newest first.
+        """Returns this cluster's snapshots that contain a database that the caller may read, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -124,39 +126,40 @@ class SnapshotRecordsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListPages(self, request, context):
-        """Returns the pages that have records, in the order of their record ids.
+        """Returns the pages that contain records, in record id order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadPages(self, request, context):
-        """Returns the first records of some pages, in the order of the request: at least one, and as many as fit. The numbers
-        of records in ListPages show where to continue.
+        """Returns records from the given pages, in request order. The response contains as many records as fit, and at
+        least one. Use the record counts from ListPages to determine where to continue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-        over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
+        """Returns records by id, omitting duplicates and missing records. Fails with READ_TOO_LARGE if the records exceed
+        16 MiB, or their pages exceed 32 MiB. In that case, request fewer records at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadSegments(self, request, context):
-        """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
-        DICTIONARY keys, and the records. See docs/formats/snapshot.md.
+        """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
+        records. See docs/formats/snapshot.md.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetHistory(self, request, context):
-        """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
-        It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
+        """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
+        require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
+        fails with CHANGE_LOG_OFF.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -214,17 +217,18 @@ def add_SnapshotRecordsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SnapshotRecords:
-    """The records in snapshots, for callers without the credentials of the repository. Offered by every coordinator, whether
-    it leads or not. An answer has at most 4 MiB, unless the request allows more. 24 MiB are always enough.
+    """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
+    enough.
 
-    Call Open first, and give its snapshot id to the other methods. The coordinator keeps no session, so any call can be
-    repeated at any coordinator. A reader does not pin the snapshot: after its deletion, calls fail with SNAPSHOT_DELETED.
-    Repeat a call that fails with SERVER_OVERLOADED.
+    Call Open first, and pass the returned snapshot id to the other methods. There is no session state, so any call can
+    be retried on any coordinator. Reading does not pin the snapshot: if it is deleted, calls fail with
+    SNAPSHOT_DELETED. Retry calls that fail with SERVER_OVERLOADED.
 
-    The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
-    this cluster count as this cluster if they had its name, up to the log index at which it was restored.
+    The caller needs RIGHT_READ on the database. Reading another cluster's snapshot also requires RIGHT_RESTORE. An
+    ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
     """
 
     @staticmethod

@@ -28,17 +28,18 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SnapshotRecordsStub:
-    """The records in snapshots, for callers without the credentials of the repository. Offered by every coordinator, whether
-    it leads or not. An answer has at most 4 MiB, unless the request allows more. 24 MiB are always enough.
+    """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
+    enough.
 
-    Call Open first, and give its snapshot id to the other methods. The coordinator keeps no session, so any call can be
-    repeated at any coordinator. A reader does not pin the snapshot: after its deletion, calls fail with SNAPSHOT_DELETED.
-    Repeat a call that fails with SERVER_OVERLOADED.
+    Call Open first, and pass the returned snapshot id to the other methods. There is no session state, so any call can
+    be retried on any coordinator. Reading does not pin the snapshot: if it is deleted, calls fail with
+    SNAPSHOT_DELETED. Retry calls that fail with SERVER_OVERLOADED.
 
-    The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
-    this cluster count as this cluster if they had its name, up to the log index at which it was restored.
+    The caller needs RIGHT_READ on the database. Reading another cluster's snapshot also requires RIGHT_RESTORE. An
+    ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
     """
 
     @_typing.overload
@@ -48,81 +49,85 @@ class SnapshotRecordsStub:
     ListRepositories: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListRepositoryNamesRequest, _snapshot_records_pb2.ListRepositoryNamesResponse]
     """Returns the names of the repositories, without their addresses."""
     List: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListReadableSnapshotsRequest, _snapshot_records_pb2.ListReadableSnapshotsResponse]
-    """Returns the snapshots of this cluster that have a database which the caller may read, newest first."""
+    """Returns this cluster's snapshots that contain a database that the caller may read, newest first."""
     Open: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.OpenSnapshotDatabaseRequest, _snapshot_records_pb2.OpenSnapshotDatabaseResponse]
     """Finds a snapshot, and returns the definition of one of its databases."""
     ListPages: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListSnapshotPagesRequest, _snapshot_records_pb2.ListSnapshotPagesResponse]
-    """Returns the pages that have records, in the order of their record ids."""
+    """Returns the pages that contain records, in record id order."""
     ReadPages: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotPagesRequest, _snapshot_records_pb2.SnapshotRecordList]
-    """Returns the first records of some pages, in the order of the request: at least one, and as many as fit. The numbers
-    of records in ListPages show where to continue.
+    """Returns records from the given pages, in request order. The response contains as many records as fit, and at
+    least one. Use the record counts from ListPages to determine where to continue.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.GetSnapshotRecordsRequest, _snapshot_records_pb2.SnapshotRecordList]
-    """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-    over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
+    """Returns records by id, omitting duplicates and missing records. Fails with READ_TOO_LARGE if the records exceed
+    16 MiB, or their pages exceed 32 MiB. In that case, request fewer records at a time.
     """
     ReadSegments: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]
-    """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
-    DICTIONARY keys, and the records. See docs/formats/snapshot.md.
+    """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
+    records. See docs/formats/snapshot.md.
     """
     GetHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]
-    """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
-    It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
+    """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
+    require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
+    fails with CHANGE_LOG_OFF.
     """
 
 @_typing.type_check_only
 class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
-    """The records in snapshots, for callers without the credentials of the repository. Offered by every coordinator, whether
-    it leads or not. An answer has at most 4 MiB, unless the request allows more. 24 MiB are always enough.
+    """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
+    enough.
 
-    Call Open first, and give its snapshot id to the other methods. The coordinator keeps no session, so any call can be
-    repeated at any coordinator. A reader does not pin the snapshot: after its deletion, calls fail with SNAPSHOT_DELETED.
-    Repeat a call that fails with SERVER_OVERLOADED.
+    Call Open first, and pass the returned snapshot id to the other methods. There is no session state, so any call can
+    be retried on any coordinator. Reading does not pin the snapshot: if it is deleted, calls fail with
+    SNAPSHOT_DELETED. Retry calls that fail with SERVER_OVERLOADED.
 
-    The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
-    this cluster count as this cluster if they had its name, up to the log index at which it was restored.
+    The caller needs RIGHT_READ on the database. Reading another cluster's snapshot also requires RIGHT_RESTORE. An
+    ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListRepositories: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListRepositoryNamesRequest, _snapshot_records_pb2.ListRepositoryNamesResponse]  # type: ignore[assignment]
     """Returns the names of the repositories, without their addresses."""
     List: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListReadableSnapshotsRequest, _snapshot_records_pb2.ListReadableSnapshotsResponse]  # type: ignore[assignment]
-    """Returns the snapshots of this cluster that have a database which the caller may read, newest first."""
+    """Returns this cluster's snapshots that contain a database that the caller may read, newest first."""
     Open: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.OpenSnapshotDatabaseRequest, _snapshot_records_pb2.OpenSnapshotDatabaseResponse]  # type: ignore[assignment]
     """Finds a snapshot, and returns the definition of one of its databases."""
     ListPages: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ListSnapshotPagesRequest, _snapshot_records_pb2.ListSnapshotPagesResponse]  # type: ignore[assignment]
-    """Returns the pages that have records, in the order of their record ids."""
+    """Returns the pages that contain records, in record id order."""
     ReadPages: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotPagesRequest, _snapshot_records_pb2.SnapshotRecordList]  # type: ignore[assignment]
-    """Returns the first records of some pages, in the order of the request: at least one, and as many as fit. The numbers
-    of records in ListPages show where to continue.
+    """Returns records from the given pages, in request order. The response contains as many records as fit, and at
+    least one. Use the record counts from ListPages to determine where to continue.
     """
     Get: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.GetSnapshotRecordsRequest, _snapshot_records_pb2.SnapshotRecordList]  # type: ignore[assignment]
-    """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-    over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
+    """Returns records by id, omitting duplicates and missing records. Fails with READ_TOO_LARGE if the records exceed
+    16 MiB, or their pages exceed 32 MiB. In that case, request fewer records at a time.
     """
     ReadSegments: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]  # type: ignore[assignment]
-    """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
-    DICTIONARY keys, and the records. See docs/formats/snapshot.md.
+    """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
+    records. See docs/formats/snapshot.md.
     """
     GetHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]  # type: ignore[assignment]
-    """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
-    It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
+    """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
+    require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
+    fails with CHANGE_LOG_OFF.
     """
 
 class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
-    """The records in snapshots, for callers without the credentials of the repository. Offered by every coordinator, whether
-    it leads or not. An answer has at most 4 MiB, unless the request allows more. 24 MiB are always enough.
+    """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
+    coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
+    enough.
 
-    Call Open first, and give its snapshot id to the other methods. The coordinator keeps no session, so any call can be
-    repeated at any coordinator. A reader does not pin the snapshot: after its deletion, calls fail with SNAPSHOT_DELETED.
-    Repeat a call that fails with SERVER_OVERLOADED.
+    Call Open first, and pass the returned snapshot id to the other methods. There is no session state, so any call can
+    be retried on any coordinator. Reading does not pin the snapshot: if it is deleted, calls fail with
+    SNAPSHOT_DELETED. Retry calls that fail with SERVER_OVERLOADED.
 
-    The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
-    this cluster count as this cluster if they had its name, up to the log index at which it was restored.
+    The caller needs RIGHT_READ on the database. Reading another cluster's snapshot also requires RIGHT_RESTORE. An
+    ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
     """
 
     @_abc_1.abstractmethod
@@ -139,7 +144,7 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_records_pb2.ListReadableSnapshotsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.ListReadableSnapshotsResponse, _abc.Awaitable[_snapshot_records_pb2.ListReadableSnapshotsResponse]]:
-        """Returns the snapshots of this cluster that have a database which the caller may read, newest first."""
+        """Returns this cluster's snapshots that contain a database that the caller may read, newest first."""
 
     @_abc_1.abstractmethod
     def Open(
@@ -155,7 +160,7 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_records_pb2.ListSnapshotPagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.ListSnapshotPagesResponse, _abc.Awaitable[_snapshot_records_pb2.ListSnapshotPagesResponse]]:
-        """Returns the pages that have records, in the order of their record ids."""
+        """Returns the pages that contain records, in record id order."""
 
     @_abc_1.abstractmethod
     def ReadPages(
@@ -163,8 +168,8 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_records_pb2.ReadSnapshotPagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.SnapshotRecordList, _abc.Awaitable[_snapshot_records_pb2.SnapshotRecordList]]:
-        """Returns the first records of some pages, in the order of the request: at least one, and as many as fit. The numbers
-        of records in ListPages show where to continue.
+        """Returns records from the given pages, in request order. The response contains as many records as fit, and at
+        least one. Use the record counts from ListPages to determine where to continue.
         """
 
     @_abc_1.abstractmethod
@@ -173,8 +178,8 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_records_pb2.GetSnapshotRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.SnapshotRecordList, _abc.Awaitable[_snapshot_records_pb2.SnapshotRecordList]]:
-        """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-        over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
+        """Returns records by id, omitting duplicates and missing records. Fails with READ_TOO_LARGE if the records exceed
+        16 MiB, or their pages exceed 32 MiB. In that case, request fewer records at a time.
         """
 
     @_abc_1.abstractmethod
@@ -183,8 +188,8 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_records_pb2.ReadSnapshotSegmentsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.ReadSnapshotSegmentsResponse, _abc.Awaitable[_snapshot_records_pb2.ReadSnapshotSegmentsResponse]]:
-        """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
-        DICTIONARY keys, and the records. See docs/formats/snapshot.md.
+        """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
+        records. See docs/formats/snapshot.md.
         """
 
     @_abc_1.abstractmethod
@@ -193,8 +198,9 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.GetHistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.GetHistoryResponse, _abc.Awaitable[_history_pb2.GetHistoryResponse]]:
-        """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
-        It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
+        """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
+        require Open. The call first waits until all acknowledged writes are archived. Without continuous backup, it
+        fails with CHANGE_LOG_OFF.
         """
 
 def add_SnapshotRecordsServicer_to_server(servicer: SnapshotRecordsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -31,13 +31,13 @@ class ListRepositoriesRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     MEASURE_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """Only this repository. Empty: all."""
+    """Return only this repository. If empty, return all repositories."""
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     measure: _builtins.bool
-    """Also return `stored_bytes`. For this, the coordinator lists the objects of each repository."""
+    """Also return `stored_bytes`, which requires listing all objects in each repository."""
     def __init__(
         self,
         *,
@@ -61,7 +61,7 @@ class ListRepositoriesResponse(_message.Message):
     REPOSITORIES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def repositories(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepositoryStatus]: ...
     def __init__(
@@ -114,24 +114,26 @@ class RepositoryStatus(_message.Message):
     name: _builtins.str
     address: _builtins.str
     error_reason: _builtins.str
-    """Why the repository is refused: the reason and the fields of the error. Empty: it can be used."""
+    """The error reason if the repository cannot be used, and otherwise empty. `error_fields` contains the details."""
     stored_bytes: _builtins.int
-    """The size of all snapshots and change files. Missing without `measure`, or if the listing fails or takes over 10 s."""
+    """The total size of snapshots and change files. Set only with `measure`, and if the listing succeeds within 10 s."""
     address_with_profile: _builtins.str
     """`address` with the profile whose credentials the coordinator uses, if it has one."""
     @_builtins.property
     def expected(self) -> _node_pb2.RepositoryProtection:
-        """What the cluster remembers. Without an id, the address is new, and this is the minimum."""
+        """The identity and protection that the cluster has recorded. If the id is empty, the address is new, and this is
+        the minimum required protection.
+        """
 
     @_builtins.property
     def actual(self) -> _node_pb2.RepositoryProtection:
-        """What the storage has now. Missing if the coordinator cannot open the repository."""
+        """The current identity and protection. Unset if the coordinator cannot open the repository."""
 
     @_builtins.property
     def error_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def kits(self) -> Global___KitReceipts:
-        """Missing if the coordinator cannot open the repository."""
+        """Unset if the coordinator cannot open the repository."""
 
     def __init__(
         self,
@@ -158,7 +160,7 @@ Global___RepositoryStatus: _TypeAlias = RepositoryStatus  # noqa: Y015
 
 @_typing.final
 class KitReceipts(_message.Message):
-    """The recovery kits that contain a repository: the latest one of each cluster."""
+    """The latest recovery kit of each cluster that includes this repository."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -180,7 +182,7 @@ Global___KitReceipts: _TypeAlias = KitReceipts  # noqa: Y015
 
 @_typing.final
 class KitReceiptStatus(_message.Message):
-    """Whether a recovery kit is current. The coordinator knows only its receipt, which contains no secret."""
+    """Whether a recovery kit is up to date. The coordinator sees only the kit's receipt, which contains no secrets."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -194,11 +196,11 @@ class KitReceiptStatus(_message.Message):
     written_ms: _builtins.int
     """Unix milliseconds."""
     has_keys: _builtins.bool
-    """The kit has all master keys, and none of its keys was removed."""
+    """Whether the kit contains all master keys, and none of its keys has been removed."""
     has_address: _builtins.bool
-    """The kit has the address that the coordinator uses."""
+    """Whether the kit contains the repository address that the coordinator uses."""
     has_authority: _builtins.bool
-    """The kit has the certificate authorities of `quiesce certs` that the coordinator trusts, and no others."""
+    """Whether the kit contains exactly the `quiesce certs` certificate authorities that the coordinator trusts."""
     def __init__(
         self,
         *,
@@ -226,7 +228,7 @@ class AcceptRepositoryRequest(_message.Message):
     LOCK_DAYS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     id: _builtins.str
-    """The protection that the administrator has seen. The call fails if the repository has another one by now."""
+    """The id and protection that the administrator reviewed. The call fails if they have changed since then."""
     encrypted: _builtins.bool
     lock_days: _builtins.int
     def __init__(
@@ -254,9 +256,9 @@ class ListSnapshotsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     def __init__(
         self,
         *,
@@ -279,7 +281,7 @@ class ListSnapshotsResponse(_message.Message):
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotSummary]: ...
     def __init__(
@@ -324,43 +326,43 @@ class SnapshotSummary(_message.Message):
     PROTECTION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     content_id: _builtins.str
-    """Depends on the records alone. Snapshots with the same content have the same id."""
+    """A digest that depends only on the records, so snapshots with identical content have the same content id."""
     cluster_id: _builtins.str
     node_id: _builtins.int
-    """The replica that was read."""
+    """The replica that was backed up."""
     started_ms: _builtins.int
     """Unix milliseconds."""
     ended_ms: _builtins.int
     pages: _builtins.int
     pages_uploaded: _builtins.int
-    """The other pages were already in the repository."""
+    """The number of pages uploaded. The remaining pages were already in the repository."""
     records: _builtins.int
     bytes_raw: _builtins.int
     """Size of all pages before compression."""
     bytes_uploaded: _builtins.int
     bytes_downloaded: _builtins.int
-    """Bytes of packs that the backup has fetched from the repository, mostly the signatures for deltas."""
+    """Pack bytes that the backup downloaded from the repository, mostly signatures for computing deltas."""
     delta_pages: _builtins.int
-    """Pages that the snapshot stores as a difference to an older version."""
+    """The number of pages stored as deltas against an older version."""
     complete: _builtins.bool
-    """`databases` are all databases that the cluster had."""
+    """Whether the snapshot contains all of the cluster's databases."""
     verified_ms: _builtins.int
-    """Time of the last successful restore drill, if no later one has failed, in Unix milliseconds. 0: never verified."""
+    """Time of the last successful restore drill, if no later one has failed, in Unix milliseconds. 0 if never verified."""
     policy: _builtins.str
-    """The policy that started the backup. Empty: a manual backup."""
+    """The policy that started the backup. Empty for a manual backup."""
     pinned: _builtins.str
-    """Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty: not pinned."""
+    """Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty if not pinned."""
     damage: _builtins.str
-    """Why the manifest cannot be read. Then only `id` is set, and the snapshot cannot be restored."""
+    """If set, the reason why the manifest is unreadable. The snapshot cannot be restored, and only `id` is filled in."""
     cluster_name: _builtins.str
-    """The name of the cluster `cluster_id`."""
+    """The name of the cluster that the snapshot was taken from."""
     @_builtins.property
     def log_position(self) -> _node_pb2.CheckpointPosition: ...
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def protection(self) -> _node_pb2.RepositoryProtection:
-        """Of the snapshot's repository."""
+        """The encryption and lock settings of the snapshot's repository."""
 
     def __init__(
         self,
@@ -408,18 +410,18 @@ class GetSnapshotRequest(_message.Message):
     WITH_WINDOW_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
-    """`latest`: the newest snapshot that contains all databases of a cluster."""
+    """A snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster."""
     source_cluster: _builtins.str
-    """The name of the snapshot's cluster, its id, or the start of its id. Required with `latest` if the repository has
-    snapshots of several lineages. For other requests, use the id in the answer.
+    """The name, id or id prefix of the snapshot's cluster. Required with `latest` if the repository contains several
+    lineages. In subsequent requests, use the snapshot id from the response.
     """
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     with_window: _builtins.bool
     """Also return `sole_base_end_ms`. This reads the recovery window, which may take seconds."""
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
-        """Return the snapshot from which this target is restored."""
+        """Return the base snapshot for restoring this target."""
 
     def __init__(
         self,
@@ -448,16 +450,18 @@ class SnapshotDetails(_message.Message):
     POINT_FIELD_NUMBER: _builtins.int
     SOLE_BASE_END_MS_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
-    """The manifest, byte by byte as in the repository. A caller who may not read all databases gets only the names of
-    its policies.
+    """The manifest, exactly as stored in the repository. For callers who may not read all databases, its policies are
+    reduced to their names.
     """
     sole_base_end_ms: _builtins.int
-    """Without this snapshot, the times from it up to these Unix milliseconds could not be restored. 0: there are none."""
+    """The end of the period that can be restored only from this snapshot, in Unix milliseconds. 0 if there is no such
+    period.
+    """
     @_builtins.property
     def summary(self) -> Global___SnapshotSummary: ...
     @_builtins.property
     def point(self) -> _recovery_target_pb2.ResolvedTarget:
-        """What `at` means."""
+        """The recovery point that `at` resolves to."""
 
     def __init__(
         self,
@@ -545,9 +549,11 @@ class RestoreSnapshotRequest(_message.Message):
     repository: _builtins.str
     snapshot_id: _builtins.str
     staging: _builtins.bool
-    """Leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster."""
+    """Create a staging cluster: omit the users, and reject nodes that trust a certificate authority of the source
+    cluster.
+    """
     standby: _builtins.bool
-    """The new cluster is a standby: it follows the archive in this repository, and refuses writes."""
+    """The new cluster is a standby: it follows the archive in this repository, and rejects writes."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""
@@ -556,8 +562,8 @@ class RestoreSnapshotRequest(_message.Message):
     def exclusions(self) -> _node_pb2.RestoreExclusions: ...
     @_builtins.property
     def until(self) -> _changes_pb2.ChangePosition:
-        """Also restore the archived changes up to this position. Get it, with the id of the snapshot, from Get. Without it,
-        `latest` fails with LATER_CHANGES_EXIST if there are any.
+        """Also restore the archived changes up to this position. Call Get to obtain the position and the snapshot id. If
+        unset, `latest` fails with LATER_CHANGES_EXIST when there are changes after the snapshot.
         """
 
     def __init__(
@@ -587,7 +593,7 @@ class AcceptLossRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     dry_run: _builtins.bool
-    """Only return the snapshots."""
+    """Return the affected snapshots without changing anything."""
     def __init__(
         self,
         *,
@@ -613,7 +619,7 @@ class HandOverSnapshotsRequest(_message.Message):
     source_cluster: _builtins.str
     """The other cluster, as in GetSnapshotRequest."""
     dry_run: _builtins.bool
-    """Only return the snapshots."""
+    """Return the affected snapshots without changing anything."""
     def __init__(
         self,
         *,
@@ -631,7 +637,7 @@ Global___HandOverSnapshotsRequest: _TypeAlias = HandOverSnapshotsRequest  # noqa
 
 @_typing.final
 class OtherSnapshots(_message.Message):
-    """The snapshots of other lineages that a request is about."""
+    """The snapshots from other lineages that a request affects."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -644,16 +650,18 @@ class OtherSnapshots(_message.Message):
     count: _builtins.int
     newest_snapshot_id: _builtins.str
     archive_diverged: _builtins.bool
-    """AcceptLoss: the archive has changes that the cluster lacks, so the cluster begins a new timeline."""
+    """Set by AcceptLoss if the archive contains changes that are missing from the cluster, which therefore starts a new
+    timeline.
+    """
     window_short: _builtins.bool
-    """AcceptLoss: the recovery window is shorter than the policy says, and the request accepts that loss."""
+    """Set by AcceptLoss if the recovery window is shorter than the policy requires. The request accepts that loss."""
     @_builtins.property
     def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 100."""
 
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The policies that made them, at most 100."""
+        """Up to 100 policies that created the snapshots."""
 
     def __init__(
         self,
@@ -729,7 +737,9 @@ class PinSnapshotRequest(_message.Message):
     snapshot_id: _builtins.str
     reason: _builtins.str
     by: _builtins.str
-    """The person or program that pins the snapshot. For people. If a user calls, the pin has that user's name instead."""
+    """The person or program that pins the snapshot, for display. For an authenticated user, the user name is used
+    instead.
+    """
     def __init__(
         self,
         *,
@@ -836,7 +846,7 @@ class SnapshotExplanation(_message.Message):
     DECISION_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
-    """The policy that started the backup. Empty: a manual backup."""
+    """The policy that started the backup. Empty for a manual backup."""
     @_builtins.property
     def decision(self) -> _retention_pb2.RetentionDecision: ...
     def __init__(

@@ -27,15 +27,15 @@ if _version_not_supported:
 
 
 class SnapshotsStub:
-    """The snapshots in repositories. Offered by every coordinator.
-    To take a snapshot, call Backups.Create.
+    """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
+    Backups.Create.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
 
-    `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
-    Other places are refused with UNKNOWN_REPOSITORY.
+    In requests, `repository` must be a name or address from the coordinator's `repositories` setting. Any other path
+    or URL is rejected with UNKNOWN_REPOSITORY. If it is empty, the main repository is used. That is `default`, unless
+    the policies use only other repositories, or the cluster is a standby.
     """
 
     def __init__(self, channel):
@@ -112,15 +112,15 @@ class SnapshotsStub:
 
 
 class SnapshotsServicer:
-    """The snapshots in repositories. Offered by every coordinator.
-    To take a snapshot, call Backups.Create.
+    """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
+    Backups.Create.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
 
-    `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
-    Other places are refused with UNKNOWN_REPOSITORY.
+    In requests, `repository` must be a name or address from the coordinator's `repositories` setting. Any other path
+    or URL is rejected with UNKNOWN_REPOSITORY. If it is empty, the main repository is used. That is `default`, unless
+    the policies use only other repositories, or the cluster is a standby.
     """
 
     def List(self, request, context):
@@ -145,46 +145,47 @@ class SnapshotsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
-        of them, the same call finishes the others, which then join that cluster.
+        """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
+        nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PlanRestore(self, request, context):
-        """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing.
+        """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcceptLoss(self, request, context):
-        """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
-        another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
+        """Acknowledges gaps in the recovery window, and that this cluster does not contain the data in snapshots from
+        another lineage with the same cluster name. Until they are acknowledged, such snapshots make backups fail with
+        LINEAGE_CONFLICT. No snapshot is modified.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-        another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
+        """Puts another cluster's existing snapshots under the retention rules of this cluster's policies, matched by policy
+        name. If any snapshot is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
-        `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+        """Deletes a snapshot, unless it is pinned. `force` and RIGHT_PURGE are required to delete the last complete
+        snapshot of a cluster or policy, or a snapshot that is unreadable or missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pin(self, request, context):
-        """Keeps a snapshot until it is unpinned.
+        """Protects a snapshot from deletion until it is unpinned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -205,14 +206,14 @@ class SnapshotsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListRepositories(self, request, context):
-        """Returns the protection of each repository in the coordinator's configuration.
+        """Returns each configured repository with its encryption and lock settings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcceptRepository(self, request, context):
-        """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED.
+        """Accepts a repository that was replaced or changed. Until it is accepted, calls fail with REPOSITORY_CHANGED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -295,15 +296,15 @@ def add_SnapshotsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Snapshots:
-    """The snapshots in repositories. Offered by every coordinator.
-    To take a snapshot, call Backups.Create.
+    """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
+    Backups.Create.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
 
-    `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
-    Other places are refused with UNKNOWN_REPOSITORY.
+    In requests, `repository` must be a name or address from the coordinator's `repositories` setting. Any other path
+    or URL is rejected with UNKNOWN_REPOSITORY. If it is empty, the main repository is used. That is `default`, unless
+    the policies use only other repositories, or the cluster is a standby.
     """
 
     @staticmethod

@@ -28,15 +28,15 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SnapshotsStub:
-    """The snapshots in repositories. Offered by every coordinator.
-    To take a snapshot, call Backups.Create.
+    """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
+    Backups.Create.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
 
-    `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
-    Other places are refused with UNKNOWN_REPOSITORY.
+    In requests, `repository` must be a name or address from the coordinator's `repositories` setting. Any other path
+    or URL is rejected with UNKNOWN_REPOSITORY. If it is empty, the main repository is used. That is `default`, unless
+    the policies use only other repositories, or the cluster is a standby.
     """
 
     @_typing.overload
@@ -50,45 +50,46 @@ class SnapshotsStub:
     Verify: _grpc.UnaryStreamMultiCallable[_snapshots_pb2.VerifySnapshotRequest, _snapshots_pb2.VerifyProgress]
     """Reads and checks every object of a snapshot."""
     Restore: _grpc.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]
-    """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
-    of them, the same call finishes the others, which then join that cluster.
+    """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
+    nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
     """
     PlanRestore: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
-    """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
+    """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything."""
     AcceptLoss: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.AcceptLossRequest, _snapshots_pb2.OtherSnapshots]
-    """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
-    another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
+    """Acknowledges gaps in the recovery window, and that this cluster does not contain the data in snapshots from
+    another lineage with the same cluster name. Until they are acknowledged, such snapshots make backups fail with
+    LINEAGE_CONFLICT. No snapshot is modified.
     """
     HandOver: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.HandOverSnapshotsRequest, _snapshots_pb2.OtherSnapshots]
-    """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-    another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
+    """Puts another cluster's existing snapshots under the retention rules of this cluster's policies, matched by policy
+    name. If any snapshot is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
     """
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteSnapshotRequest, _snapshots_pb2.DeleteSnapshotResponse]
-    """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
-    `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+    """Deletes a snapshot, unless it is pinned. `force` and RIGHT_PURGE are required to delete the last complete
+    snapshot of a cluster or policy, or a snapshot that is unreadable or missing.
     """
     Pin: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.PinSnapshotRequest, _snapshots_pb2.PinSnapshotResponse]
-    """Keeps a snapshot until it is unpinned."""
+    """Protects a snapshot from deletion until it is unpinned."""
     Unpin: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.UnpinSnapshotRequest, _snapshots_pb2.UnpinSnapshotResponse]
     """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
     Explain: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ExplainSnapshotRequest, _snapshots_pb2.SnapshotExplanation]
     """Explains why a snapshot is kept or deleted."""
     ListRepositories: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ListRepositoriesRequest, _snapshots_pb2.ListRepositoriesResponse]
-    """Returns the protection of each repository in the coordinator's configuration."""
+    """Returns each configured repository with its encryption and lock settings."""
     AcceptRepository: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.AcceptRepositoryRequest, _snapshots_pb2.RepositoryStatus]
-    """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
+    """Accepts a repository that was replaced or changed. Until it is accepted, calls fail with REPOSITORY_CHANGED."""
 
 @_typing.type_check_only
 class SnapshotsAsyncStub(SnapshotsStub):
-    """The snapshots in repositories. Offered by every coordinator.
-    To take a snapshot, call Backups.Create.
+    """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
+    Backups.Create.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
 
-    `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
-    Other places are refused with UNKNOWN_REPOSITORY.
+    In requests, `repository` must be a name or address from the coordinator's `repositories` setting. Any other path
+    or URL is rejected with UNKNOWN_REPOSITORY. If it is empty, the main repository is used. That is `default`, unless
+    the policies use only other repositories, or the cluster is a standby.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -99,44 +100,45 @@ class SnapshotsAsyncStub(SnapshotsStub):
     Verify: _aio.UnaryStreamMultiCallable[_snapshots_pb2.VerifySnapshotRequest, _snapshots_pb2.VerifyProgress]  # type: ignore[assignment]
     """Reads and checks every object of a snapshot."""
     Restore: _aio.UnaryStreamMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
-    """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
-    of them, the same call finishes the others, which then join that cluster.
+    """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
+    nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
     """
     PlanRestore: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
-    """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
+    """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything."""
     AcceptLoss: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.AcceptLossRequest, _snapshots_pb2.OtherSnapshots]  # type: ignore[assignment]
-    """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
-    another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
+    """Acknowledges gaps in the recovery window, and that this cluster does not contain the data in snapshots from
+    another lineage with the same cluster name. Until they are acknowledged, such snapshots make backups fail with
+    LINEAGE_CONFLICT. No snapshot is modified.
     """
     HandOver: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.HandOverSnapshotsRequest, _snapshots_pb2.OtherSnapshots]  # type: ignore[assignment]
-    """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-    another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
+    """Puts another cluster's existing snapshots under the retention rules of this cluster's policies, matched by policy
+    name. If any snapshot is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
     """
     Delete: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteSnapshotRequest, _snapshots_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
-    """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
-    `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+    """Deletes a snapshot, unless it is pinned. `force` and RIGHT_PURGE are required to delete the last complete
+    snapshot of a cluster or policy, or a snapshot that is unreadable or missing.
     """
     Pin: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.PinSnapshotRequest, _snapshots_pb2.PinSnapshotResponse]  # type: ignore[assignment]
-    """Keeps a snapshot until it is unpinned."""
+    """Protects a snapshot from deletion until it is unpinned."""
     Unpin: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.UnpinSnapshotRequest, _snapshots_pb2.UnpinSnapshotResponse]  # type: ignore[assignment]
     """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
     Explain: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ExplainSnapshotRequest, _snapshots_pb2.SnapshotExplanation]  # type: ignore[assignment]
     """Explains why a snapshot is kept or deleted."""
     ListRepositories: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ListRepositoriesRequest, _snapshots_pb2.ListRepositoriesResponse]  # type: ignore[assignment]
-    """Returns the protection of each repository in the coordinator's configuration."""
+    """Returns each configured repository with its encryption and lock settings."""
     AcceptRepository: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.AcceptRepositoryRequest, _snapshots_pb2.RepositoryStatus]  # type: ignore[assignment]
-    """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
+    """Accepts a repository that was replaced or changed. Until it is accepted, calls fail with REPOSITORY_CHANGED."""
 
 class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
-    """The snapshots in repositories. Offered by every coordinator.
-    To take a snapshot, call Backups.Create.
+    """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
+    Backups.Create.
 
-    An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
-    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
+    Responses are limited to 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
+    `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB is always enough.
 
-    `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
-    Other places are refused with UNKNOWN_REPOSITORY.
+    In requests, `repository` must be a name or address from the coordinator's `repositories` setting. Any other path
+    or URL is rejected with UNKNOWN_REPOSITORY. If it is empty, the main repository is used. That is `default`, unless
+    the policies use only other repositories, or the cluster is a standby.
     """
 
     @_abc_1.abstractmethod
@@ -169,8 +171,8 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.RestoreSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
-        """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
-        of them, the same call finishes the others, which then join that cluster.
+        """Restores a snapshot into nodes that are waiting for a restore, and forms a new cluster from them. If only some
+        nodes finish, repeat the call to restore the remaining nodes, which then join that cluster.
         """
 
     @_abc_1.abstractmethod
@@ -179,7 +181,7 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.RestoreSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.RestorePlan, _abc.Awaitable[_node_pb2.RestorePlan]]:
-        """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
+        """A dry run of Restore. It checks the nodes and the snapshot, but does not read records or change anything."""
 
     @_abc_1.abstractmethod
     def AcceptLoss(
@@ -187,8 +189,9 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.AcceptLossRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.OtherSnapshots, _abc.Awaitable[_snapshots_pb2.OtherSnapshots]]:
-        """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
-        another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
+        """Acknowledges gaps in the recovery window, and that this cluster does not contain the data in snapshots from
+        another lineage with the same cluster name. Until they are acknowledged, such snapshots make backups fail with
+        LINEAGE_CONFLICT. No snapshot is modified.
         """
 
     @_abc_1.abstractmethod
@@ -197,8 +200,8 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.HandOverSnapshotsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.OtherSnapshots, _abc.Awaitable[_snapshots_pb2.OtherSnapshots]]:
-        """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-        another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
+        """Puts another cluster's existing snapshots under the retention rules of this cluster's policies, matched by policy
+        name. If any snapshot is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
         """
 
     @_abc_1.abstractmethod
@@ -207,8 +210,8 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.DeleteSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.DeleteSnapshotResponse, _abc.Awaitable[_snapshots_pb2.DeleteSnapshotResponse]]:
-        """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
-        `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+        """Deletes a snapshot, unless it is pinned. `force` and RIGHT_PURGE are required to delete the last complete
+        snapshot of a cluster or policy, or a snapshot that is unreadable or missing.
         """
 
     @_abc_1.abstractmethod
@@ -217,7 +220,7 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.PinSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.PinSnapshotResponse, _abc.Awaitable[_snapshots_pb2.PinSnapshotResponse]]:
-        """Keeps a snapshot until it is unpinned."""
+        """Protects a snapshot from deletion until it is unpinned."""
 
     @_abc_1.abstractmethod
     def Unpin(
@@ -241,7 +244,7 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.ListRepositoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.ListRepositoriesResponse, _abc.Awaitable[_snapshots_pb2.ListRepositoriesResponse]]:
-        """Returns the protection of each repository in the coordinator's configuration."""
+        """Returns each configured repository with its encryption and lock settings."""
 
     @_abc_1.abstractmethod
     def AcceptRepository(
@@ -249,6 +252,6 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.AcceptRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.RepositoryStatus, _abc.Awaitable[_snapshots_pb2.RepositoryStatus]]:
-        """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
+        """Accepts a repository that was replaced or changed. Until it is accepted, calls fail with REPOSITORY_CHANGED."""
 
 def add_SnapshotsServicer_to_server(servicer: SnapshotsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

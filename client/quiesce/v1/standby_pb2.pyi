@@ -25,7 +25,7 @@ class ExpectStandbysRequest(_message.Message):
 
     COUNT_FIELD_NUMBER: _builtins.int
     count: _builtins.int
-    """At most 8. 0 ends the reports and their alarms."""
+    """The number of standbys, up to 8. 0 disables standby reports and their alarms."""
     def __init__(
         self,
         *,
@@ -61,9 +61,9 @@ class DemoteRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """Stop the writes without checking the standbys or the repositories."""
+    """Stop accepting writes without checking the standbys or the repositories."""
     wait_ms: _builtins.int
-    """The maximum time for that check, during which writes continue. 0: one minute."""
+    """The timeout for the readiness check, during which writes continue. Defaults to one minute."""
     def __init__(
         self,
         *,
@@ -86,11 +86,11 @@ class DemoteResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def token(self) -> _changes_pb2.WatchToken:
-        """For PromoteRequest.after."""
+        """Pass this token as PromoteRequest.after."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Whole sentences about standbys that are not ready, or were not checked. At most 50."""
+        """Up to 50 human-readable warnings about standbys that are not ready, or were not checked."""
 
     def __init__(
         self,
@@ -112,7 +112,9 @@ class CancelDemotionRequest(_message.Message):
 
     FORCE_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """Accept writes even if a standby may do so too, and delete the promotion markers in all reachable repositories."""
+    """Accept writes even if a standby may also be accepting them, and delete the promotion markers in all reachable
+    repositories.
+    """
     def __init__(
         self,
         *,
@@ -137,18 +139,18 @@ class PromoteRequest(_message.Message):
     WAIT_MS_FIELD_NUMBER: _builtins.int
     ALLOW_OBSOLETE_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """A failover. Writes that are in no readable repository are lost."""
+    """Perform a failover. Writes that did not reach a readable repository are lost."""
     without_catch_up: _builtins.bool
     """With `force`: do not wait for the rest of the archive or for unique indexes. The repository may be unreachable."""
     dry_run: _builtins.bool
-    """With `force`: only look into the repositories, and return the warnings or STANDBY_OBSOLETE."""
+    """With `force`: only check the repositories, and return the warnings or STANDBY_OBSOLETE."""
     wait_ms: _builtins.int
     """The maximum time for the standby to catch up."""
     allow_obsolete: _builtins.bool
     """With `force`: promote even if another standby was promoted, or the primary was restored."""
     @_builtins.property
     def after(self) -> _changes_pb2.WatchToken:
-        """A switchover, with the token of Demote. It loses no write."""
+        """Perform a switchover, using the token from Demote. No writes are lost."""
 
     def __init__(
         self,
@@ -181,11 +183,11 @@ class PromoteResponse(_message.Message):
     def replication(self) -> _changes_pb2.Replication: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Whole sentences. At most 50."""
+        """Up to 50 human-readable warnings."""
 
     @_builtins.property
     def paused_policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The new primary has no backups until these policies are resumed."""
+        """The new primary is not backed up until these policies are resumed."""
 
     def __init__(
         self,

@@ -27,8 +27,8 @@ if _version_not_supported:
 
 
 class StandbyStub:
-    """Moves the writes from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, also if it
-    does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
+    """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
+    just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel):
@@ -60,34 +60,36 @@ class StandbyStub:
 
 
 class StandbyServicer:
-    """Moves the writes from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, also if it
-    does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
+    """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
+    just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
 
     def Expect(self, request, context):
-        """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error.
+        """On the primary: sets the expected number of standbys. HealthReport then lists them, and shows an error if one
+        stops reporting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Demote(self, request, context):
-        """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
-        A repeated call returns the same token.
+        """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
+        Promote. A repeated call returns the same token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelDemotion(self, request, context):
-        """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token.
+        """On a demoted cluster: invalidates the token, and resumes accepting writes. Fails if a standby already used the
+        token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Promote(self, request, context):
-        """On the standby: applies the remaining changes, and accepts writes.
+        """On the standby: applies the remaining changes, and starts accepting writes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -125,8 +127,8 @@ def add_StandbyServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Standby:
-    """Moves the writes from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, also if it
-    does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
+    """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
+    just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
 
     @staticmethod

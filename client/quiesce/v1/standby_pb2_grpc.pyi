@@ -28,8 +28,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class StandbyStub:
-    """Moves the writes from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, also if it
-    does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
+    """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
+    just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
 
     @_typing.overload
@@ -37,37 +37,45 @@ class StandbyStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> StandbyAsyncStub: ...
     Expect: _grpc.UnaryUnaryMultiCallable[_standby_pb2.ExpectStandbysRequest, _standby_pb2.ExpectStandbysResponse]
-    """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error."""
+    """On the primary: sets the expected number of standbys. HealthReport then lists them, and shows an error if one
+    stops reporting.
+    """
     Demote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]
-    """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
-    A repeated call returns the same token.
+    """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
+    Promote. A repeated call returns the same token.
     """
     CancelDemotion: _grpc.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _changes_pb2.Replication]
-    """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
+    """On a demoted cluster: invalidates the token, and resumes accepting writes. Fails if a standby already used the
+    token.
+    """
     Promote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]
-    """On the standby: applies the remaining changes, and accepts writes."""
+    """On the standby: applies the remaining changes, and starts accepting writes."""
 
 @_typing.type_check_only
 class StandbyAsyncStub(StandbyStub):
-    """Moves the writes from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, also if it
-    does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
+    """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
+    just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Expect: _aio.UnaryUnaryMultiCallable[_standby_pb2.ExpectStandbysRequest, _standby_pb2.ExpectStandbysResponse]  # type: ignore[assignment]
-    """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error."""
+    """On the primary: sets the expected number of standbys. HealthReport then lists them, and shows an error if one
+    stops reporting.
+    """
     Demote: _aio.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]  # type: ignore[assignment]
-    """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
-    A repeated call returns the same token.
+    """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
+    Promote. A repeated call returns the same token.
     """
     CancelDemotion: _aio.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _changes_pb2.Replication]  # type: ignore[assignment]
-    """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
+    """On a demoted cluster: invalidates the token, and resumes accepting writes. Fails if a standby already used the
+    token.
+    """
     Promote: _aio.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]  # type: ignore[assignment]
-    """On the standby: applies the remaining changes, and accepts writes."""
+    """On the standby: applies the remaining changes, and starts accepting writes."""
 
 class StandbyServicer(metaclass=_abc_1.ABCMeta):
-    """Moves the writes from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, also if it
-    does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
+    """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
+    just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
 
     @_abc_1.abstractmethod
@@ -76,7 +84,9 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         request: _standby_pb2.ExpectStandbysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_standby_pb2.ExpectStandbysResponse, _abc.Awaitable[_standby_pb2.ExpectStandbysResponse]]:
-        """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error."""
+        """On the primary: sets the expected number of standbys. HealthReport then lists them, and shows an error if one
+        stops reporting.
+        """
 
     @_abc_1.abstractmethod
     def Demote(
@@ -84,8 +94,8 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         request: _standby_pb2.DemoteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_standby_pb2.DemoteResponse, _abc.Awaitable[_standby_pb2.DemoteResponse]]:
-        """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
-        A repeated call returns the same token.
+        """On the primary: waits until a standby has caught up, rejects all further writes, and returns the token for
+        Promote. A repeated call returns the same token.
         """
 
     @_abc_1.abstractmethod
@@ -94,7 +104,9 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         request: _standby_pb2.CancelDemotionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
-        """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
+        """On a demoted cluster: invalidates the token, and resumes accepting writes. Fails if a standby already used the
+        token.
+        """
 
     @_abc_1.abstractmethod
     def Promote(
@@ -102,6 +114,6 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         request: _standby_pb2.PromoteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_standby_pb2.PromoteResponse, _abc.Awaitable[_standby_pb2.PromoteResponse]]:
-        """On the standby: applies the remaining changes, and accepts writes."""
+        """On the standby: applies the remaining changes, and starts accepting writes."""
 
 def add_StandbyServicer_to_server(servicer: StandbyServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -32,13 +32,13 @@ class User(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     locked: _builtins.bool
-    """The user cannot log in, and its tokens are refused."""
+    """If true, the user cannot log in, and existing tokens are rejected."""
     created_ms: _builtins.int
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Role.ValueType]: ...
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The databases that the user may use. Empty: all."""
+        """The databases that the user can access. If empty, all databases."""
 
     @_builtins.property
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenInfo]: ...
@@ -69,11 +69,13 @@ class TokenInfo(_message.Message):
     CREATED_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """The first 16 hexadecimal digits of the token's SHA-256. They are no secret. The replicated state has all digits."""
+    """The first 16 hexadecimal digits of the token's SHA-256 hash, which are not secret. The replicated state stores
+    the full hash.
+    """
     description: _builtins.str
     created_ms: _builtins.int
     expires_ms: _builtins.int
-    """0: never."""
+    """When the token expires, or 0 if it never does."""
     def __init__(
         self,
         *,
@@ -143,10 +145,10 @@ class WhoAmIRequest(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     CONFIRMED_FIELD_NUMBER: _builtins.int
     token: _builtins.str
-    """Empty: the token that comes with the call. Any other token needs RIGHT_COORDINATE."""
+    """The token to look up. Defaults to the caller's token. Looking up any other token requires RIGHT_COORDINATE."""
     confirmed: _builtins.bool
-    """With `token`: answer only if a majority has confirmed within 10 seconds that this node is up to date. Otherwise the
-    call fails with NO_LEADER.
+    """With `token`: fail with NO_LEADER unless a quorum confirmed within the last 10 seconds that this node is up to
+    date.
     """
     def __init__(
         self,
@@ -172,7 +174,7 @@ class CreateUserRequest(_message.Message):
     DATABASES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     password: _builtins.str
-    """Empty: the user cannot log in, and needs a token."""
+    """If empty, the user cannot log in with a password, and needs a token."""
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Role.ValueType]: ...
     @_builtins.property
@@ -232,7 +234,7 @@ class SetPasswordRequest(_message.Message):
     name: _builtins.str
     password: _builtins.str
     old_password: _builtins.str
-    """Required for the own password."""
+    """Required when you change your own password."""
     def __init__(
         self,
         *,
@@ -289,9 +291,9 @@ class ListUsersRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer."""
+    """To get the next page, pass `next_page_token` from the previous response."""
     def __init__(
         self,
         *,
@@ -313,7 +315,7 @@ class ListUsersResponse(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
+    """Pass this value as `page_token` to get the next page. Empty on the last page."""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]: ...
     def __init__(
@@ -340,7 +342,7 @@ class CreateTokenRequest(_message.Message):
     user: _builtins.str
     description: _builtins.str
     ttl_ms: _builtins.int
-    """Milliseconds until the token expires. 0: never."""
+    """The token's lifetime in milliseconds, or 0 if it should never expire."""
     def __init__(
         self,
         *,
@@ -363,9 +365,9 @@ class RevokeTokensRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Empty: only the token that comes with the call."""
+    """The user whose tokens to revoke. If empty, only the token used for this call is revoked."""
     id: _builtins.str
-    """The beginning of a token's id. Empty: all tokens of the user."""
+    """A token id prefix. If empty, all of the user's tokens are revoked."""
     def __init__(
         self,
         *,

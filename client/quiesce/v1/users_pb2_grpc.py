@@ -26,10 +26,10 @@ if _version_not_supported:
 
 
 class UsersStub:
-    """Users and their tokens. Offered by every node. Only the leader answers, except for WhoAmI. A message to the client has
-    at most 4 MiB, unless the request allows more.
+    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A token travels with each call as `authorization: Bearer …` in the metadata. A cluster without certificates accepts
+    Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
     calls without a token, and ignores users.
     """
 
@@ -87,10 +87,10 @@ class UsersStub:
 
 
 class UsersServicer:
-    """Users and their tokens. Offered by every node. Only the leader answers, except for WhoAmI. A message to the client has
-    at most 4 MiB, unless the request allows more.
+    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A token travels with each call as `authorization: Bearer …` in the metadata. A cluster without certificates accepts
+    Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
     calls without a token, and ignores users.
     """
 
@@ -102,7 +102,7 @@ class UsersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def WhoAmI(self, request, context):
-        """Returns the user of a token.
+        """Returns the user that a token belongs to.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -116,14 +116,14 @@ class UsersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Update(self, request, context):
-        """Changes the roles or databases of a user, or locks it. Its tokens follow at once.
+        """Changes a user's roles or databases, or locks the account. The change applies to existing tokens immediately.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetPassword(self, request, context):
-        """Changes a password. The password of another user needs RIGHT_USERS. All tokens of the user end.
+        """Changes a password, and revokes all of the user's tokens. Changing another user's password requires RIGHT_USERS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -144,14 +144,14 @@ class UsersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CreateToken(self, request, context):
-        """Creates a token for a program.
+        """Creates a token for an application.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeTokens(self, request, context):
-        """Ends tokens. Those of other users need RIGHT_USERS.
+        """Revokes tokens. Revoking another user's tokens requires RIGHT_USERS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -214,10 +214,10 @@ def add_UsersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Users:
-    """Users and their tokens. Offered by every node. Only the leader answers, except for WhoAmI. A message to the client has
-    at most 4 MiB, unless the request allows more.
+    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A token travels with each call as `authorization: Bearer …` in the metadata. A cluster without certificates accepts
+    Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
     calls without a token, and ignores users.
     """
 

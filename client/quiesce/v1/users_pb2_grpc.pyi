@@ -27,10 +27,10 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class UsersStub:
-    """Users and their tokens. Offered by every node. Only the leader answers, except for WhoAmI. A message to the client has
-    at most 4 MiB, unless the request allows more.
+    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A token travels with each call as `authorization: Bearer …` in the metadata. A cluster without certificates accepts
+    Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
     calls without a token, and ignores users.
     """
 
@@ -41,28 +41,28 @@ class UsersStub:
     LogIn: _grpc.UnaryUnaryMultiCallable[_users_pb2.LogInRequest, _users_pb2.Token]
     """Exchanges a password for a token."""
     WhoAmI: _grpc.UnaryUnaryMultiCallable[_users_pb2.WhoAmIRequest, _users_pb2.User]
-    """Returns the user of a token."""
+    """Returns the user that a token belongs to."""
     Create: _grpc.UnaryUnaryMultiCallable[_users_pb2.CreateUserRequest, _users_pb2.User]
     """Creates a user."""
     Update: _grpc.UnaryUnaryMultiCallable[_users_pb2.UpdateUserRequest, _users_pb2.User]
-    """Changes the roles or databases of a user, or locks it. Its tokens follow at once."""
+    """Changes a user's roles or databases, or locks the account. The change applies to existing tokens immediately."""
     SetPassword: _grpc.UnaryUnaryMultiCallable[_users_pb2.SetPasswordRequest, _users_pb2.User]
-    """Changes a password. The password of another user needs RIGHT_USERS. All tokens of the user end."""
+    """Changes a password, and revokes all of the user's tokens. Changing another user's password requires RIGHT_USERS."""
     Delete: _grpc.UnaryUnaryMultiCallable[_users_pb2.DeleteUserRequest, _users_pb2.DeleteUserResponse]
     """Deletes a user and its tokens."""
     List: _grpc.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]
     """Returns all users with their tokens."""
     CreateToken: _grpc.UnaryUnaryMultiCallable[_users_pb2.CreateTokenRequest, _users_pb2.Token]
-    """Creates a token for a program."""
+    """Creates a token for an application."""
     RevokeTokens: _grpc.UnaryUnaryMultiCallable[_users_pb2.RevokeTokensRequest, _users_pb2.RevokeTokensResponse]
-    """Ends tokens. Those of other users need RIGHT_USERS."""
+    """Revokes tokens. Revoking another user's tokens requires RIGHT_USERS."""
 
 @_typing.type_check_only
 class UsersAsyncStub(UsersStub):
-    """Users and their tokens. Offered by every node. Only the leader answers, except for WhoAmI. A message to the client has
-    at most 4 MiB, unless the request allows more.
+    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A token travels with each call as `authorization: Bearer …` in the metadata. A cluster without certificates accepts
+    Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
     calls without a token, and ignores users.
     """
 
@@ -70,27 +70,27 @@ class UsersAsyncStub(UsersStub):
     LogIn: _aio.UnaryUnaryMultiCallable[_users_pb2.LogInRequest, _users_pb2.Token]  # type: ignore[assignment]
     """Exchanges a password for a token."""
     WhoAmI: _aio.UnaryUnaryMultiCallable[_users_pb2.WhoAmIRequest, _users_pb2.User]  # type: ignore[assignment]
-    """Returns the user of a token."""
+    """Returns the user that a token belongs to."""
     Create: _aio.UnaryUnaryMultiCallable[_users_pb2.CreateUserRequest, _users_pb2.User]  # type: ignore[assignment]
     """Creates a user."""
     Update: _aio.UnaryUnaryMultiCallable[_users_pb2.UpdateUserRequest, _users_pb2.User]  # type: ignore[assignment]
-    """Changes the roles or databases of a user, or locks it. Its tokens follow at once."""
+    """Changes a user's roles or databases, or locks the account. The change applies to existing tokens immediately."""
     SetPassword: _aio.UnaryUnaryMultiCallable[_users_pb2.SetPasswordRequest, _users_pb2.User]  # type: ignore[assignment]
-    """Changes a password. The password of another user needs RIGHT_USERS. All tokens of the user end."""
+    """Changes a password, and revokes all of the user's tokens. Changing another user's password requires RIGHT_USERS."""
     Delete: _aio.UnaryUnaryMultiCallable[_users_pb2.DeleteUserRequest, _users_pb2.DeleteUserResponse]  # type: ignore[assignment]
     """Deletes a user and its tokens."""
     List: _aio.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]  # type: ignore[assignment]
     """Returns all users with their tokens."""
     CreateToken: _aio.UnaryUnaryMultiCallable[_users_pb2.CreateTokenRequest, _users_pb2.Token]  # type: ignore[assignment]
-    """Creates a token for a program."""
+    """Creates a token for an application."""
     RevokeTokens: _aio.UnaryUnaryMultiCallable[_users_pb2.RevokeTokensRequest, _users_pb2.RevokeTokensResponse]  # type: ignore[assignment]
-    """Ends tokens. Those of other users need RIGHT_USERS."""
+    """Revokes tokens. Revoking another user's tokens requires RIGHT_USERS."""
 
 class UsersServicer(metaclass=_abc_1.ABCMeta):
-    """Users and their tokens. Offered by every node. Only the leader answers, except for WhoAmI. A message to the client has
-    at most 4 MiB, unless the request allows more.
+    """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
+    Responses are limited to 4 MiB, unless the request allows more.
 
-    A token travels with each call as `authorization: Bearer …` in the metadata. A cluster without certificates accepts
+    Send the token in the metadata of each call, as `authorization: Bearer …`. A cluster without certificates accepts
     calls without a token, and ignores users.
     """
 
@@ -108,7 +108,7 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.WhoAmIRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.User, _abc.Awaitable[_users_pb2.User]]:
-        """Returns the user of a token."""
+        """Returns the user that a token belongs to."""
 
     @_abc_1.abstractmethod
     def Create(
@@ -124,7 +124,7 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.UpdateUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.User, _abc.Awaitable[_users_pb2.User]]:
-        """Changes the roles or databases of a user, or locks it. Its tokens follow at once."""
+        """Changes a user's roles or databases, or locks the account. The change applies to existing tokens immediately."""
 
     @_abc_1.abstractmethod
     def SetPassword(
@@ -132,7 +132,7 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.SetPasswordRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.User, _abc.Awaitable[_users_pb2.User]]:
-        """Changes a password. The password of another user needs RIGHT_USERS. All tokens of the user end."""
+        """Changes a password, and revokes all of the user's tokens. Changing another user's password requires RIGHT_USERS."""
 
     @_abc_1.abstractmethod
     def Delete(
@@ -156,7 +156,7 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.CreateTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.Token, _abc.Awaitable[_users_pb2.Token]]:
-        """Creates a token for a program."""
+        """Creates a token for an application."""
 
     @_abc_1.abstractmethod
     def RevokeTokens(
@@ -164,6 +164,6 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.RevokeTokensRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.RevokeTokensResponse, _abc.Awaitable[_users_pb2.RevokeTokensResponse]]:
-        """Ends tokens. Those of other users need RIGHT_USERS."""
+        """Revokes tokens. Revoking another user's tokens requires RIGHT_USERS."""
 
 def add_UsersServicer_to_server(servicer: UsersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,4 +1,4 @@
-"""Lets every coordinator accept every call, so that a client with one address survives a failover.
+"""Forwards calls to the leading coordinator, so that a client configured with a single address survives a failover.
 
 Each call first runs on the coordinator that received it. Many calls need no leader, and some, such as a restore, must
 work while there is none. A handler that needs the leader raises CoordinatorNotLeader, and only then is the call
@@ -6,7 +6,7 @@ forwarded. These rules apply:
 
 * **One hop.** A forwarded call is never forwarded again, so two coordinators with outdated views cannot form a loop.
 * **The caller's own token.** Both coordinators authorize the call. The daemon's token is never sent with it.
-* **A takeover is awaited** until the deadline of the call. The call is repeated only if that is safe.
+* **A call waits for a takeover** until its deadline. It is retried only if that is safe.
 * **A stream follows its job** to the next leader, because the job itself continues there.
 """
 
@@ -60,19 +60,20 @@ Handler = Callable[[Any, Context], Any]
 
 # The metadata that marks a forwarded call. Any caller may set it, because it only turns forwarding off.
 FORWARDED_KEY = "quiesce-forwarded"
-# How long a call without a deadline waits for a leader. A takeover takes a little more than one lease time.
+# How long a call without a deadline waits for a leader. A takeover takes slightly longer than the lease TTL.
 LEADER_WAIT_S = 3 * TTL_MS / 1000
-# The wait ends this much before the deadline, so that the caller gets the cause instead of a bare DEADLINE_EXCEEDED.
+# Stop waiting this long before the deadline, so that the caller gets the cause instead of a bare DEADLINE_EXCEEDED.
 _DEADLINE_MARGIN_S = 0.5
 _POLL_S = 0.2
-# A leader whose lease is seen in this many states while it is unreachable is alive, so no takeover will come. The
-# lease of a dead leader can be seen in three: as last read, in the answer to a read that was under way, and at its end.
+# Once this many different renewal counters are seen, an unreachable leader must be alive, so no takeover will happen.
+# A dead leader can show up to three: the cached counter, the result of an in-flight read, and its final counter.
 _LEASE_STATES_OF_LIVE_LEADER = 4
-# The handlers on the leader have their own, shorter time limits. An upload is silent for the longest time.
+# The idle timeout of a forwarded call. It is sized for uploads, which stay idle the longest. The handlers on the leader
+# enforce their own, shorter timeouts.
 _SILENCE_S = 2 * UPLOAD_S
 _PROBE_TIMEOUT_S = 2.0
 _PROGRESS_TIMEOUT_S = 2.0
-# A replaced leader that is alive answers within this time. Without its answer, the outcome of the call is unknown.
+# The grace period in which a replaced leader can still respond. Without a response, the call's outcome is unknown.
 _LAST_RESPONSE_S = 3.0
 _PACKAGE = "/quiesce.v1."
 
@@ -81,9 +82,9 @@ class LeaderForwarder:
     """Wraps the handlers of a coordinator, so that calls which need the leader reach it.
 
     Args:
-        leadership: knows the leader.
-        jobs: the jobs of this coordinator, in case it takes over a job whose stream it forwards.
-        credentials: those of the daemon. Only their certificate authority is used, and never their token.
+        leadership: tracks which coordinator is the leader.
+        jobs: the local job manager, needed if this coordinator takes over a job whose stream it is forwarding.
+        credentials: the daemon's credentials. Only the certificate authority is used, never the token.
     """
 
     def __init__(self, leadership: Leadership, jobs: JobManager, credentials: Credentials) -> None:
@@ -92,9 +93,9 @@ class LeaderForwarder:
         self.connections = ConnectionPool(Credentials(ca=credentials["ca"], token="", insecure=credentials["insecure"]))
 
     def wrap_handler(self, path: str, handler: Handler) -> Handler:
-        """Return the handler that forwards if necessary. `path` has the form `/package.Service/Method`."""
+        """Add forwarding to a handler. `path` has the form `/package.Service/Method`."""
         if not path.startswith(_PACKAGE):
-            # Health checks and reflection are about this process.
+            # Health checks and reflection describe this process, so they are never forwarded.
             return handler
         service_name, method_name = path.removeprefix(_PACKAGE).split("/")
         method: RpcMethod[..., Any, Any] = getattr(getattr(rpc, service_name), method_name)
@@ -114,7 +115,7 @@ class LeaderForwarder:
 
 
 class _ConnectionLost(Exception):
-    """The leader could not be reached, or was replaced before it answered."""
+    """The leader was unreachable, or was replaced before it responded."""
 
     def __init__(self, leader: LeaderLease, cause: Unavailable) -> None:
         self.leader = leader
@@ -122,7 +123,7 @@ class _ConnectionLost(Exception):
 
 
 class _IncomingCall:
-    """One call of a client, through all of its attempts."""
+    """A client call, with the state needed to retry it across a change of leader."""
 
     def __init__(self, forwarder: LeaderForwarder, call: RpcCall[Any], handler: Handler, context: Context) -> None:
         self._forwarder = forwarder
@@ -132,29 +133,37 @@ class _IncomingCall:
         self._context = context
         self._metadata = dict(context.invocation_metadata() or ())
         self._loop = asyncio.get_running_loop()
+        # When to stop retrying. Infinite until an attempt fails.
         self._wait_until_s = math.inf
-        # The term of the leader that cannot be reached, and the renewal counters of its lease that were seen since.
+        # The term of the unreachable leader, and the lease renewal counters seen since it became unreachable.
         self._unreachable_term: int | None = None
         self._seen_beats: set[int] = set()
+        # The running job whose progress this call streams, if any.
         self._running_job_id = ""
-        # False once a part of the call was exchanged that another attempt could not replace.
+        # False once a response was sent or an upload was started, because a retry cannot replay either.
         self._can_start_again = True
+        # True if an attempt whose connection was lost may have changed something.
         self._may_be_applied = False
         self._upload_error: QuiesceError | None = None
 
     async def answer(self) -> AsyncGenerator[Any, None]:
-        """Yield the responses, from whichever coordinator can give them.
+        """Yield the responses to the call, from the local handler or from the leader.
+
+        If the leader is missing, unreachable or replaced, retry until the deadline as long as that is safe. If the
+        call already started a job, the retry watches that job instead of starting another one.
 
         Raises:
-            CoordinatorNotLeader: no leader could be reached in time. It names the leader if there is one.
-            OutcomeUnknown: the leader failed during a call that must not be repeated.
-            QuiesceError: the error of the handler, here or on the leader.
+            CoordinatorNotLeader: no leader was reachable in time. The error includes the leader's address, if known.
+            OutcomeUnknown: the leader failed during a call that is not idempotent.
+            QuiesceError: the handler failed, either here or on the leader.
         """
         if FORWARDED_KEY in self._metadata:
+            # Never forward a call twice, because that could create a loop.
             async with contextlib.aclosing(self._run_locally()) as responses:
                 async for response in responses:
                     yield response
             return
+
         _ensure_request_id(self._call.request)
         while True:
             try:
@@ -168,8 +177,10 @@ class _IncomingCall:
             except (CoordinatorNotLeader, JobTakenOver) as refusal:
                 error = refusal
             except QuiesceError:
+                # Not retried. The caller must still learn whether an earlier, lost attempt may have taken effect.
                 with wrap_errors_after_change(LOST_ATTEMPT, has_changed=self._may_be_applied):
                     raise
+
             if not self._should_retry():
                 with wrap_errors_after_change(LOST_ATTEMPT, has_changed=self._may_be_applied):
                     raise error
@@ -178,7 +189,7 @@ class _IncomingCall:
             await asyncio.sleep(_POLL_S)
 
     async def _attempt(self) -> AsyncGenerator[Any, None]:
-        """Run the call here. If it needs the leader, and another coordinator leads, forward it."""
+        """Run the call locally, and forward it if the handler requires the leader and another coordinator leads."""
         has_answered = False
         try:
             async with contextlib.aclosing(self._run_locally()) as responses:
@@ -204,15 +215,15 @@ class _IncomingCall:
                 async for response in result:
                     yield response
         elif method.is_stream:
-            # Such a handler sends its responses itself.
+            # This handler writes its responses directly to the context.
             await result
         else:
             yield await result
 
     async def _add_live_progress(self, response: Any) -> Any:
-        """Prefer the leader's view of a running job, because its percentage is not stored in the cluster.
+        """Replace a response about a running job with the leader's response, because only the leader has its progress.
 
-        The stored state is a correct answer too. So monitoring never waits for a takeover.
+        Fall back to the stored state if the leader does not respond, so that monitoring never waits for a takeover.
         """
         leader = self._leadership.other_leader
         if leader is None or not _shows_running_job(response):
@@ -224,7 +235,7 @@ class _IncomingCall:
             return response
 
     async def _forward(self, leader: LeaderLease) -> AsyncGenerator[Any, None]:
-        """Yield the responses of the leader. Raises its error, or _ConnectionLost."""
+        """Forward the call and yield the leader's responses. Raises the leader's error, or _ConnectionLost."""
         log.debug("forwarding a call", call=self._call.method.operation, leader=leader.address)
         try:
             async with contextlib.aclosing(self._send(leader.address)) as responses:
@@ -232,7 +243,7 @@ class _IncomingCall:
                     yield response
         except Unavailable as error:
             if error.fields.get("addresses") != leader.address:
-                # The leader has answered, and says that it cannot reach the nodes.
+                # The connection is fine: the leader itself reported that it cannot reach the nodes.
                 raise
             raise _ConnectionLost(leader, error) from None
 
@@ -253,7 +264,7 @@ class _IncomingCall:
                 yield response
 
     async def _probe_leader(self, address: str) -> None:
-        """Check that the leader answers, before sending a call that cannot be repeated.
+        """Send a health check to the leader before forwarding a call that cannot be retried. Raises Unavailable.
 
         After a power cut on the leader's machine, an open connection looks healthy for up to 10 s. A call sent during
         that time would have an unknown outcome, whereas a call that was never sent can wait for the takeover.
@@ -284,14 +295,16 @@ class _IncomingCall:
                 yield message
         except QuiesceError as error:
             self._upload_error = error
-            # The leader would take the end of the messages for the end of the file. `_read_response` cancels the call.
+            # Block until `_read_response` cancels the call. Returning would close the stream normally, and the leader
+            # would mistake the truncated upload for a complete file.
             await self._loop.create_future()
 
     async def _read_response(self, responses: AsyncIterator[Any], leader: LeaderLease) -> Any:
-        """Return the next response, or None after the last one.
+        """Wait for the leader's next response, and return it. Return None at the end of the stream.
 
-        A suspended leader keeps its connections open. So the wait also ends when another coordinator has taken over.
-        A new leader at the same address does not count, because that process may be the one that has got the call.
+        A suspended leader keeps its connections open, so the read could hang. This method therefore polls for a
+        takeover, and raises Unavailable after one. A new leader at the same address is ignored, because it may be the
+        process that received the call.
         """
         reading = asyncio.ensure_future(anext(responses, None))
         try:
@@ -302,7 +315,8 @@ class _IncomingCall:
                 if self._upload_error is not None:
                     raise self._upload_error
                 if self._leadership.has_successor(leader):
-                    if (await asyncio.wait([reading], timeout=_LAST_RESPONSE_S))[0]:
+                    done, _ = await asyncio.wait([reading], timeout=_LAST_RESPONSE_S)
+                    if done:
                         return reading.result()
                     detail = "another coordinator has taken over"
                     raise Unavailable(addresses=leader.address, seconds=f"{TTL_MS / 1000:g}", detail=detail)
@@ -319,6 +333,7 @@ class _IncomingCall:
         return replace(self._call, metadata=metadata)
 
     def _record_response(self, response: Any) -> None:
+        """Reset the retry state after a response, and remember the job if the response shows one that is running."""
         self._can_start_again = False
         self._may_be_applied = False
         self._wait_until_s = math.inf
@@ -327,14 +342,14 @@ class _IncomingCall:
             self._running_job_id = response.job_id if is_running(response.job) else ""
 
     def _handle_lost_connection(self, lost: _ConnectionLost) -> QuiesceError:
-        """Record what a lost connection means for the next attempt, and return the error for the case of giving up."""
+        """Update the retry state after a lost connection, and return the error to raise if no retry follows."""
         detail = lost.cause.fields["detail"]
         if self._can_start_again and not lost.cause.never_sent:
             if self._call.idempotency is Idempotency.NOT_IDEMPOTENT:
                 raise OutcomeUnknown(detail=f"the leading coordinator at {lost.leader.address} failed: {detail}")
             self._may_be_applied |= self._call.idempotency is not Idempotency.READ_ONLY
         if self._unreachable_term != lost.leader.term:
-            log.info("a call waits for the leading coordinator", leader=lost.leader.address, error=detail)
+            log.info("a call is waiting for the leading coordinator", leader=lost.leader.address, error=detail)
             self._unreachable_term = lost.leader.term
             self._seen_beats.clear()
         return reasons.leading_coordinator_unreachable(leader_address=lost.leader.address, detail=detail)
@@ -345,10 +360,12 @@ class _IncomingCall:
         now_s = self._loop.time()
         if self._wait_until_s == math.inf:
             remaining_s = self._context.time_remaining()
-            self._wait_until_s = now_s + (LEADER_WAIT_S if remaining_s is None else remaining_s - _DEADLINE_MARGIN_S)
+            wait_s = LEADER_WAIT_S if remaining_s is None else remaining_s - _DEADLINE_MARGIN_S
+            self._wait_until_s = now_s + wait_s
         return now_s < self._wait_until_s and not self._is_unreachable_leader_alive()
 
     def _is_unreachable_leader_alive(self) -> bool:
+        """Return whether the unreachable leader keeps renewing its lease, in which case waiting is pointless."""
         leader = self._leadership.other_leader
         if leader is None or leader.term != self._unreachable_term:
             return False
@@ -356,7 +373,7 @@ class _IncomingCall:
         return len(self._seen_beats) >= _LEASE_STATES_OF_LIVE_LEADER
 
     def _switch_to_watching(self) -> None:
-        """Replace the call that has started a job by one that follows the job."""
+        """Replace the call that started a job with a `Jobs.Watch` call for that job."""
         job_id = self._running_job_id
         max_response_bytes = getattr(self._call.request, "max_response_bytes", 0)
         self._call = rpc.Jobs.Watch(job_id=job_id, max_response_bytes=max_response_bytes)
@@ -364,7 +381,7 @@ class _IncomingCall:
 
 
 def _ensure_request_id(request: Any) -> None:
-    """Give a request for a job an id, so that a second attempt finds the job of the first instead of starting one."""
+    """Add a request id to a job request, so that a retry finds the existing job instead of starting a second one."""
     if isinstance(request, CreateBackupRequest | RecoverRequest | RunDrillRequest) and not request.request_id:
         request.request_id = uuid.uuid4().hex
 

@@ -1,4 +1,4 @@
-"""Turns the states of a job into the messages of a stream that a person can read, for example in `grpcurl`."""
+"""Converts a job's state changes into a progress stream that is short enough to read, for example in `grpcurl`."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.progress import get_current_step
 
-# If only the counters have changed, a message is sent at most this often.
+# The minimum interval between two messages that differ only in their counters.
 MIN_INTERVAL_S = 1.0
-# While the percentage stays the same, a message is sent this often, so that the caller knows that the job is alive.
+# The interval between messages while the percentage is unchanged. They show the caller that the job is still alive.
 HEARTBEAT_S = 10.0
 
 
 class ProgressMessages:
-    """Builds the messages of one stream. `JobProgress` in jobs.proto describes them."""
+    """Builds and throttles the messages of one stream. See `JobProgress` in jobs.proto for their format."""
 
     def __init__(self) -> None:
         self._previous: JobProgress | None = None
@@ -21,11 +21,13 @@ class ProgressMessages:
         self._sent_events = 0
 
     def build_message(self, job: Job, now_s: float) -> JobProgress | None:
-        """Return the message for a new state of the job, or None if it would tell the caller nothing new.
+        """Return the progress message for a new job state, or None if the update is too minor to send yet.
+
+        Only the first and the last message include the full job. Each event is sent exactly once.
 
         Args:
-            job: the state, as the caller may see it.
-            now_s: the time of a monotonic clock.
+            job: the job, already redacted for the caller.
+            now_s: the current monotonic time.
         """
         message = JobProgress(
             job_id=job.id,
@@ -36,20 +38,22 @@ class ProgressMessages:
         if self._previous is None or not is_running(job):
             message.job.CopyFrom(job)
             message.job.ClearField("events")
-        elif not self._is_news(message, self._previous, now_s - self._previous_s):
+        elif not self._should_send(message, self._previous, now_s - self._previous_s):
             return None
+
         self._previous = message
         self._previous_s = now_s
         self._sent_events = len(job.events)
         return message
 
     @staticmethod
-    def _is_news(message: JobProgress, previous: JobProgress, elapsed_s: float) -> bool:
+    def _should_send(message: JobProgress, previous: JobProgress, elapsed_s: float) -> bool:
         if message.events or message.step != previous.step or message.progress.unit != previous.progress.unit:
             return True
         if message.progress.repository_wait.problem != previous.progress.repository_wait.problem:
             return True
-        has_advanced = message.progress.percent != previous.progress.percent
-        if not message.progress.total:
+        if message.progress.total:
+            has_advanced = message.progress.percent != previous.progress.percent
+        else:
             has_advanced = message.progress.done != previous.progress.done
         return elapsed_s >= (MIN_INTERVAL_S if has_advanced else HEARTBEAT_S)

@@ -1,4 +1,8 @@
-"""The gRPC services `Jobs`, `Backups` and `Drills`, and what a caller may see of a job."""
+"""The gRPC services `Jobs`, `Backups` and `Drills`.
+
+The handlers pass jobs to the `JobManager` and stream their progress. A job keeps running if its caller disconnects.
+Jobs can contain database names and record values, so every job goes through `redact_job` before a caller sees it.
+"""
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 
@@ -60,13 +64,13 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         self._jobs = jobs
 
     async def Watch(self, request: JobRequest, context: Context) -> AsyncIterator[JobProgress]:
-        """Follow a job from its current state to its end."""
+        """Stream the progress of a job until it finishes."""
         await self._find_visible(request)
         async for progress in stream_job(self._jobs, request.job_id):
             yield progress
 
     async def Cancel(self, request: JobRequest, context: Context) -> Job:
-        """Cancel a job, and answer when it has ended."""
+        """Cancel a job, wait until it has stopped, and return its final state."""
         if request.kind in _CANCEL_RIGHTS:
             require_right(_CANCEL_RIGHTS[request.kind])
         job = await self._find_visible(request)
@@ -83,7 +87,9 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
     async def List(self, request: ListJobsRequest, context: Context) -> ListJobsResponse:
         """List the jobs that the caller may see, newest first."""
-        jobs = list(filter(_is_visible, await self._jobs.list_jobs(request.kind)))[: request.limit or None]
+        jobs = [job for job in await self._jobs.list_jobs(request.kind) if _is_visible(job)]
+        if request.limit:
+            jobs = jobs[: request.limit]
         page, token = paginate(request, map(_summarize_job, jobs), lambda job: job.id)
         return ListJobsResponse(jobs=page, next_page_token=token)
 
@@ -102,8 +108,9 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         self._handler = handler
 
     async def Create(self, request: backup_job_pb2.CreateBackupRequest, context: Context) -> AsyncIterator[JobProgress]:
-        """Start a backup and follow it to its end."""
-        async for progress in stream_job(self._jobs, await self._jobs.start(build_backup_job(request))):
+        """Start a backup job, and stream its progress. The docstring of `jobs.backup` traces the path from here."""
+        job_id = await self._jobs.start(build_backup_job(request))
+        async for progress in stream_job(self._jobs, job_id):
             yield progress
 
     async def Preview(self, request: backups_pb2.PreviewBackupRequest, context: Context) -> backups_pb2.BackupPreview:
@@ -131,14 +138,18 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
         self._scheduler = scheduler
 
     async def Run(self, request: RunDrillRequest, context: Context) -> AsyncIterator[JobProgress]:
-        """Start a drill and follow it to its end."""
+        """Start a restore drill for a policy or a snapshot, and stream its progress until it finishes."""
         if request.policy:
             if request.repository or request.snapshot_id:
-                raise InvalidRequest(detail="a restore drill needs either a policy or a snapshot, not both")
+                raise InvalidRequest(detail="specify either a policy or a snapshot for a restore drill, not both")
             if request.assertions:
-                raise InvalidRequest(detail="the restore drill of a policy checks the assertions of the policy")
-            job_id = await self._wait_for_start(await self._scheduler.start_manual_drill(request.policy))
+                raise InvalidRequest(
+                    detail="assertions cannot be specified together with a policy, which defines its own"
+                )
+            drill_id = await self._scheduler.start_manual_drill(request.policy)
+            job_id = await self._wait_for_start(drill_id)
         else:
+            # Reject invalid assertions before the job is created.
             assertions_from_messages(request.assertions)
             job_id = await self._jobs.start(build_drill_job(request))
         async for progress in stream_job(self._jobs, job_id):
@@ -150,12 +161,12 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
             with suppress_errors(reasons.unknown_job):
                 return (await self._jobs.find_job(job_id, JOB_KIND_DRILL)).id
             await asyncio.sleep(_POLL_S)
-        # The drill will start when the running drill has ended, or when the cluster answers.
+        # The drill stays queued. It starts when the running drill finishes, or when the cluster is available again.
         raise DeadlineExceeded(operation=f"The start of restore drill {job_id}", seconds=f"{_DRILL_START_TIMEOUT_S:g}")
 
 
 async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgress, None]:
-    """Yield the progress of a job as the caller may see it. After the end, raise the job's error if it has one."""
+    """Yield a job's progress, redacted for the caller. If the job fails, raise its error after the last message."""
     record_started_job(job_id)
     messages = ProgressMessages()
     async for job in jobs.follow(job_id):
@@ -166,18 +177,18 @@ async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgres
 
 
 def may_read_records() -> bool:
-    """Return whether the caller may see the values of records."""
+    """Return whether the caller is allowed to see record values."""
     caller = CALLER.get()
     return caller is None or RIGHT_READ in caller.rights
 
 
 def redact_job(job: Job) -> Job:
-    """Return a copy of a job as the caller may see it, with the text of its error."""
+    """Return a copy of a job without the fields that the caller must not see, and with its error message filled in."""
     job = copy.deepcopy(job)
-    # With the digest, a caller could test guesses of the hidden parts.
+    # The digest would let a caller confirm guesses about the redacted fields.
     job.ClearField("request_digest")
     if job.kind == JOB_KIND_BACKUP:
-        # The caller may be limited to other databases.
+        # The caller may not have access to these databases.
         job.backup.request.ClearField("databases")
     elif job.kind == JOB_KIND_DRILL:
         job.drill.ClearField("assertions")
@@ -189,6 +200,7 @@ def redact_job(job: Job) -> Job:
 
 
 def _is_visible(job: Job) -> bool:
+    """Return whether the caller may see a job. A recovery requires access to its source and target databases."""
     caller = CALLER.get()
     request = job.recovery.request
     if caller is None or job.kind != JOB_KIND_RECOVERY:
@@ -197,7 +209,7 @@ def _is_visible(job: Job) -> bool:
 
 
 def _summarize_job(job: Job) -> Job:
-    """Return a job as the caller may see it, without the long series of latencies."""
+    """Return the redacted job without its latency timeline, which is large."""
     job = redact_job(job)
     if job.backup.clients.timeline:
         job.backup.clients.ClearField("timeline")

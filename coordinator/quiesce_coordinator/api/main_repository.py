@@ -1,7 +1,8 @@
-"""Puts the main repository into each request that names no repository.
+"""Fills in the repository for requests that do not specify one.
 
-After a failover, the repository `default` may be lost with its site. Commands must then use the repository that gets
-the backups, without an option and without a change of the configuration.
+The main repository is the one that currently receives the backups. That is usually `default`, but after a failover
+`default` may have been lost with the primary site. Commands must then keep working without an extra option or a
+configuration change.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import RequestHook
 
-# Snapshots must stay readable while the cluster is down or waits for a restore.
+# Kept short, because snapshots must stay readable while the cluster is down or waiting for a restore.
 _READ_TIMEOUT_S = 1.0
-# One query makes thousands of these calls after it has opened a snapshot, so they reuse a recent choice.
+# A single query makes thousands of these calls after opening a snapshot, so they use the cached repository name.
 _PAGE_READS = {f"/quiesce.v1.SnapshotRecords/{name}" for name in ("ListPages", "ReadPages", "Get", "ReadSegments")}
 _PAGE_READ_MAX_AGE_S = 30.0
 
 
 class MainRepository:
-    """Finds the main repository. If the cluster does not answer in time, the last facts of `monitor` decide."""
+    """Determines the main repository. If the cluster is unavailable, it uses the state that `monitor` last saw."""
 
     def __init__(self, context: UpkeepContext, monitor: HealthMonitor) -> None:
         self._context = context
@@ -39,10 +40,11 @@ class MainRepository:
         self._chosen_s = -math.inf
 
     def build_hook(self, method: str) -> RequestHook | None:
-        """Return the hook for the requests of a method, or None if there is no other repository than `default`."""
+        """Return the request hook for a gRPC method, or None if `default` is the only configured repository."""
         if self._context.repositories.configured.keys() <= {DEFAULT_REPOSITORY}:
             return None
-        return partial(self._complete_request, _PAGE_READ_MAX_AGE_S if method in _PAGE_READS else 0.0)
+        max_age_s = _PAGE_READ_MAX_AGE_S if method in _PAGE_READS else 0.0
+        return partial(self._complete_request, max_age_s)
 
     async def _complete_request(self, max_age_s: float, request: Any) -> None:
         if not _means_main_repository(request):
@@ -65,7 +67,10 @@ class MainRepository:
 
 
 def _means_main_repository(request: object) -> bool:
-    """Return whether a request has an empty `repository` that does not mean all repositories, a file or a policy."""
+    """Return whether a request leaves `repository` empty to select the main repository.
+
+    An empty value can also mean all repositories, an uploaded file, or the repository of a policy.
+    """
     if getattr(request, "repository", None) != "" or isinstance(request, ListRepositoriesRequest):
         return False
     if isinstance(request, RecoverRequest):

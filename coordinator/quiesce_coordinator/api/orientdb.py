@@ -1,4 +1,7 @@
-"""The gRPC service for imports and exports."""
+"""The gRPC service that imports and exports OrientDB files.
+
+Each call stages its file in a spool directory, and runs the import or export in a child process.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,13 @@ from quiesce_core.server.calls import Context
 ORIENTDB_FILES_SERVICE = orientdb_files_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
 CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
-# After SIGTERM an import rolls back its work, and gives up after 30 s.
+# On SIGTERM, an import spends up to 30 s rolling back its changes. The grace period must be longer than that.
 IMPORT = ChildProgram("import", "quiesce_cli.children.orientdb:import_file", ImportResponse, grace_s=40.0)
 EXPORT = ChildProgram("export", "quiesce_cli.children.orientdb:export_file", ExportResponse)
 
 
 class ImportTask(msgspec.Struct, frozen=True):
-    """The input of an import's process. `cluster` has the addresses of the nodes."""
+    """The input of the import process. `cluster` is a comma-separated list of node addresses."""
 
     cluster: str
     file: Path
@@ -40,7 +43,7 @@ class ImportTask(msgspec.Struct, frozen=True):
 
 
 class ExportTask(msgspec.Struct, frozen=True):
-    """The input of an export's process. `cluster` has the addresses of the nodes."""
+    """The input of the export process. `cluster` is a comma-separated list of node addresses."""
 
     cluster: str
     file: Path
@@ -51,10 +54,10 @@ class OrientDbFilesService(OrientDbFilesServicer):
     """Implements `OrientDbFiles` of orientdb_files.proto.
 
     Args:
-        spool: the directory for the files.
-        cluster: addresses of the nodes.
-        stall_s: maximum time in which the caller sends or accepts no message.
-        idle_s: maximum time without a report of the child process.
+        spool: provides the temporary directories for the files.
+        cluster: the node addresses.
+        stall_s: how long the caller may take to send or receive one message.
+        idle_s: how long the child process may run without sending a report.
     """
 
     def __init__(self, *, spool: Spool, cluster: Sequence[str], stall_s: float, idle_s: float) -> None:
@@ -66,11 +69,11 @@ class OrientDbFilesService(OrientDbFilesServicer):
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
 
     async def stop(self, limit_s: float) -> None:
-        """Wait `limit_s` seconds at most until child processes have rolled back their work."""
+        """Wait up to `limit_s` seconds for the child processes to roll back their changes."""
         if self._cleanup_tasks:
             await asyncio.wait(self._cleanup_tasks, timeout=limit_s)
 
-    async def Import(  # type: ignore[override]  # noqa: N802 - it writes to its context, which can be waited for
+    async def Import(  # type: ignore[override]  # noqa: N802 - uses context.write, so that each send can time out
         self,
         request_iterator: AsyncIterator[ImportRequest],  # noqa: ARG002
         context: Context,
@@ -78,16 +81,17 @@ class OrientDbFilesService(OrientDbFilesServicer):
         """Receive a file, then import it."""
         call = FileCall(context, self._stall_s)
         header: ImportHeader = await call.read_header()
-        # The guard has only seen the call, and not the name of the database.
+        # The database name is in the header, which had not arrived yet when the server authorized the call.
         authorize_stream_header(header, RIGHT_SCHEMA)
         with self._allocate_directory() as (directory, resources):
             file = directory.path / "file"
             await call.receive_file(directory, file, ImportResponse)
-            async for response in await self._start_child(resources, IMPORT, ImportTask(self._cluster, file, header)):
+            child = await self._start_child(resources, IMPORT, ImportTask(self._cluster, file, header))
+            async for response in child:
                 await call.send(response)
 
     async def Export(self, request: ExportRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        """Export to a file, then send it."""
+        """Export a database to a temporary file. Stream the progress first, then the file, and finally the report."""
         call = FileCall(context, self._stall_s)
         with self._allocate_directory() as (directory, resources):
             path = directory.path / ("file.json" if request.plain else "file.json.gz")
@@ -107,10 +111,11 @@ class OrientDbFilesService(OrientDbFilesServicer):
 
     @contextlib.contextmanager
     def _allocate_directory(self) -> Iterator[tuple[SpoolDirectory, contextlib.AsyncExitStack]]:
-        """Provide a directory for one call, and the stack for its child. They are cleaned up in the background."""
+        """Yield a spool directory and an exit stack for the child process. Both are cleaned up in the background."""
         resources = contextlib.AsyncExitStack()
         directory = resources.enter_context(self._spool.allocate_directory())
-        # Deleting large files takes time, and the pools of the spool must stay on the event loop.
+        # Delete the files in a thread first, because that can be slow. The spool's own cleanup then runs on the event
+        # loop, as its admission pools require.
         resources.push_async_callback(asyncio.to_thread, shutil.rmtree, directory.path, ignore_errors=True)
         try:
             yield directory, resources
@@ -124,20 +129,23 @@ class OrientDbFilesService(OrientDbFilesServicer):
     async def _start_child(
         self, resources: contextlib.AsyncExitStack, program: ChildProgram[Report], task: ImportTask | ExportTask
     ) -> Child[Report]:
-        user = caller.name if (caller := CALLER.get()) else ""
+        caller = CALLER.get()
+        user = caller.name if caller else ""
         child = run_child(program, task, silence_s=self._idle_s, directory=task.file.parent, user=user)
         return await resources.enter_async_context(child)
 
 
 @contextlib.asynccontextmanager
 async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]:
-    """Count the bytes that a child process writes while the block runs.
+    """Enforce the spool's size limit on a directory that a child process writes to.
+
+    While the block runs, a background task polls the size of the directory, and cancels the block if it is too large.
 
     Raises:
-        SpoolFull: there are too many bytes. The block is cancelled.
+        SpoolFull: the limit was exceeded.
     """
     task = asyncio.current_task()
-    assert task is not None  # noqa: S101 - a handler runs in one
+    assert task is not None  # noqa: S101 - a handler always runs in a task
     refusals: list[QuiesceError] = []
 
     async def watch_size() -> None:
@@ -158,6 +166,7 @@ async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]
     except asyncio.CancelledError:
         if not refusals:
             raise
+        # The cancellation came from `watch_size`, so convert it to the error that caused it.
         task.uncancel()
         raise refusals[0] from None
     finally:

@@ -1,4 +1,7 @@
-"""The gRPC service `quiesce.v1.Recoveries`. The guard has checked the rights for a request: see `Caller`."""
+"""The gRPC service `Recoveries`, which brings data from a backup into the running cluster, or undoes statements.
+
+The server checks the rights that a request needs before its handler runs. See `Caller`.
+"""
 
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
@@ -37,6 +40,9 @@ from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.calls import Context
 
 RECOVERIES_SERVICE = recoveries_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
+_FIELDS_NOT_ALLOWED_IN_UNDO = frozenset(
+    ("snapshot_id", "target_database", "replace", "selection", "source_cluster", "upload_id", "at")
+)
 
 
 class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
@@ -48,48 +54,59 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
         self._processes = handler.processes
 
     async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[JobProgress]:
-        """Start a recovery and follow it to its end, or make a dry run."""
+        """Start a recovery or a dry run, and stream its progress until it finishes."""
         _validate_request(request)
         job = build_recovery_job(request, _get_user_name())
-        events = self._run_dry(job) if request.dry_run else stream_job(self._jobs, await self._jobs.start(job))
+        if request.dry_run:
+            events = self._stream_dry_run(job)
+        else:
+            job_id = await self._jobs.start(job)
+            events = stream_job(self._jobs, job_id)
         async with contextlib.aclosing(events):
             async for event in events:
                 yield event
 
     async def Upload(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
-        """Receive a snapshot file, and keep it until a job takes it or the call ends."""
+        """Receive a snapshot file, and keep the call open until a job claims the file. An unclaimed file is deleted."""
         require_right(RIGHT_WRITE)
         self._jobs.check_is_leader()
         call = FileCall(context, self._processes.stall_s)
         header: UploadRequest.Header = await call.read_header()
         if header.ByteSize() > REQUEST_TEXT:
-            raise InvalidRequest(detail=f"the name and the passphrase of the file have more than {REQUEST_TEXT} bytes")
-        with self._processes.uploads.create(
-            _get_user_name(), header.file_name or "the file", header.passphrase
-        ) as upload:
+            raise InvalidRequest(detail=f"the file name and passphrase together exceed {REQUEST_TEXT} bytes")
+
+        file_name = header.file_name or "the file"
+        with self._processes.uploads.create(_get_user_name(), file_name, header.passphrase) as upload:
             await call.receive_file(upload.directory, Path(upload.source.file), UploadResponse)
             await call.send(UploadResponse(upload_id=upload.id))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(UPLOAD_S):
                     await upload.taken_by_job.wait()
 
-    async def _run_dry(self, first_state: Job) -> AsyncGenerator[JobProgress, None]:
-        """Yield the events of a dry run. Its process waits while the caller does not read."""
+    async def _stream_dry_run(self, first_state: Job) -> AsyncGenerator[JobProgress, None]:
+        """Perform a dry run in a child process, and yield its progress and the changes that it would make.
+
+        A dry run is not stored as a job, so this method builds the job states itself. The child process blocks while
+        the caller is not reading.
+        """
         self._jobs.check_is_leader()
         messages = ProgressMessages()
         estimator = ProgressEstimator()
         async with self._handler.admit_dry_run(first_state):
-            events = self._processes.run(first_state, None, asyncio.Future())
+            events = self._processes.run(first_state, document=None, stop=asyncio.Future())
             async with contextlib.aclosing(events):
                 async for event in events:
                     if event.HasField("changes"):
                         if may_read_records():
                             yield event
                         continue
+
+                    # The child reports only a few fields, so merge them into the initial state.
                     job = copy.deepcopy(first_state)
                     job.MergeFrom(event.job)
                     job.ended_ms = 0 if is_running(job) else clock_ms()
                     job = redact_job(job)
+
                     now_s = time.monotonic()
                     if counters := count_recovered_records(job):
                         job.progress.MergeFrom(estimator.estimate(get_current_step(job), counters, now_s))
@@ -100,15 +117,19 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
 
 
 def build_audit_entry(job: Job) -> AuditEntry:
-    """Return the entry for the end of a job. Its call has one, too, but may end earlier or die with its coordinator."""
+    """Return the audit log entry for a finished recovery job.
+
+    The call that started the job is audited too, but it can be disconnected before the job's result is known.
+    """
     recovery = job.recovery
-    request = job.recovery.request
+    request = recovery.request
+    statement_id = recovery.report.statement_id
     subject = {
         "job_id": job.id,
         "snapshot_id": request.snapshot_id,
         "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
         "undo": format_statement_ids(request.undo.resolved.ids),
-        "statement": format_statement_id(statement_id) if (statement_id := recovery.report.statement_id) else "",
+        "statement": format_statement_id(statement_id) if statement_id else "",
         "database": request.database,
         "target_database": get_target_database(request),
         "records": str(recovery.report.records or ""),
@@ -126,53 +147,65 @@ def build_audit_entry(job: Job) -> AuditEntry:
 
 
 def _validate_request(request: RecoverRequest) -> None:
-    """Check the form of a request. The engines check it against the snapshot and the cluster."""
+    """Raise InvalidRequest if a recovery request has missing, conflicting or unknown fields.
+
+    The recovery engines later validate the request against the snapshot and the cluster.
+    """
     if request.HasField("undo"):
         _validate_undo(request)
     elif not request.database:
         raise InvalidRequest(detail="the database name is missing")
     else:
         check_database_name(get_target_database(request))
+
     if SYSTEM in (request.database, request.target_database):
-        raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
+        raise InvalidRequest(detail=f"database `{SYSTEM}` is reserved for the coordinators and cannot be recovered")
     if request.upload_id and (request.repository or request.source_cluster or request.HasField("at")):
-        raise InvalidRequest(detail="a file has one snapshot, so it takes no repository, no cluster id and no target")
+        raise InvalidRequest(
+            detail="a snapshot file contains a single snapshot, so it cannot be combined with a repository, "
+            "a source cluster or a recovery target"
+        )
     if request.on_conflict not in OnConflict.values():
-        raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
+        raise InvalidRequest(detail=f"unknown `on_conflict` value {request.on_conflict}")
     if request.HasField("selection") and request.replace:
-        raise InvalidRequest(detail="`replace` is for a whole database. For a part, use `on_conflict`")
+        raise InvalidRequest(
+            detail="`replace` applies only to a whole database. To recover part of a database, use `on_conflict`"
+        )
     if is_whole_database(request) and request.on_conflict != ON_CONFLICT_UNSPECIFIED:
-        raise InvalidRequest(detail="`on_conflict` is for a part of a database. For a whole one, use `replace`")
-    # A newer client may mean something else, such as another time, by a field that this version does not know.
+        raise InvalidRequest(
+            detail="`on_conflict` applies only to part of a database. To recover a whole database, use `replace`"
+        )
+
+    # Ignoring a field from a newer client could recover the wrong data, for example from a different point in time.
     size = request.ByteSize()
     request.DiscardUnknownFields()
     if request.ByteSize() != size:
-        raise InvalidRequest(detail="the request has an unknown field: the client is newer than this coordinator")
+        raise InvalidRequest(detail="it contains an unknown field, because the client is newer than this coordinator")
 
 
 def _validate_undo(request: RecoverRequest) -> None:
+    """Check that an undo selects its statements either by id or by time range. Raises InvalidRequest."""
     undo = request.undo
-    if bool(undo.statement_ids) == bool(undo.since_ms) or (undo.until_ms and not undo.since_ms):
-        raise InvalidRequest(detail="an undo needs either statement ids, or --since and perhaps --until")
-    # Without an end, a repeated command would also undo all that the application has written meanwhile.
+    has_one_selector = bool(undo.statement_ids) != bool(undo.since_ms)
+    if not has_one_selector or (undo.until_ms and not undo.since_ms):
+        raise InvalidRequest(detail="an undo needs either statement ids, or --since with an optional --until")
+    # Without an end time, repeating the command would also undo everything the application wrote in between.
     if undo.since_ms and not (undo.user or (request.database and undo.until_ms)):
-        raise InvalidRequest(detail="--since needs --user. For the statements of all users, add --database and --until")
+        raise InvalidRequest(
+            detail="--since requires --user. To undo statements by all users, specify --database and --until instead"
+        )
     if 0 < undo.until_ms < undo.since_ms:
         raise InvalidRequest(detail="--since is later than --until")
     if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
-        raise InvalidRequest(detail=f"the undo has {count:,} statements, and the limit is {UNDO_STATEMENTS:,}")
+        raise InvalidRequest(
+            detail=f"cannot undo {count:,} statements in one request; the limit is {UNDO_STATEMENTS:,}"
+        )
+
+    # Only the coordinator may fill in this field.
     undo.ClearField("resolved")
     for field, _ in request.ListFields():
-        if field.name in (
-            "snapshot_id",
-            "target_database",
-            "replace",
-            "selection",
-            "source_cluster",
-            "upload_id",
-            "at",
-        ):
-            raise InvalidRequest(detail=f"an undo takes no `{field.name}`")
+        if field.name in _FIELDS_NOT_ALLOWED_IN_UNDO:
+            raise InvalidRequest(detail=f"`{field.name}` cannot be used with an undo")
 
 
 def _get_user_name() -> str:

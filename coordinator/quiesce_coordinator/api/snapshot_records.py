@@ -1,8 +1,8 @@
-"""Serves the records of snapshots to users who may read them, and have no credentials for the repository.
+"""Serves records from snapshots to users who have the `read` right but no credentials for the repository.
 
-Each call is complete in itself, and reads a bounded part. So there are no sessions, and any coordinator can answer.
-The coordinator runs no SQL, because a query can compute without end.
-Readers do not pin, because the role `reader` could then block retention.
+Each call is self-contained and reads a bounded amount of data, so there are no sessions and any coordinator can
+respond. SQL runs in the client, because a query can use unlimited CPU time. Reads do not pin their snapshot, because
+a user with the `reader` role could then block retention.
 """
 
 # gRPC determines the names and arguments of the handlers.
@@ -63,18 +63,19 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest, encode_manifest, re
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
-# A call that has waited this long for its turn is refused, and the client repeats it.
+# A call is rejected after waiting this long for a read slot, and the client then retries it.
 QUEUE_S = 5.0
-# A database that no call has used for this time is closed.
+# An open database is closed after being idle for this long.
 _IDLE_S = 60.0
-# The result of a read that has outlasted its call waits this long for the repetition of the call.
+# If a read finishes after its call timed out, the result is kept this long for the client's retry.
 _SLOW_READ_KEPT_S = 10.0
-# The tag and the length of an item in a list, and the other fields of an answer.
+# The protobuf overhead of each item in a repeated field: its tag and length.
 _ITEM_BYTES = 5
+# Space reserved for the other fields of a response.
 _RESPONSE_BYTES = 16
-# A small segment counts as this much, because it may need a request of its own.
+# The minimum size charged for a segment, because even a small one may need its own request to the repository.
 _MIN_ROW_BYTES = 8 << 10
-# The pages that one call of Get may read. The records of its answer are in memory before their size is known.
+# Limits the pages that one Get call reads, because its records are already in memory when their size becomes known.
 GET_PAGES_BYTES = 2 * READ_RESPONSE_BYTES
 _get_page = attrgetter("cluster", "page")
 
@@ -110,9 +111,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     Args:
         repositories: opens the repositories.
-        fetch_members: asks the cluster for its members, name and ancestors.
+        fetch_members: fetches the cluster's members, name and ancestors.
         statements: searches the archive.
-        admission: gets a pool for each repository.
+        admission: used to create one pool of read slots per repository.
     """
 
     def __init__(
@@ -125,13 +126,13 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self._repositories = repositories
         self._fetch_members = fetch_members
         self._statements = statements
-        # A service lives no longer than its cluster, so this never changes.
+        # Safe to cache, because the service never outlives its cluster.
         self._lineage: Lineage | None = None
         self._slots = defaultdict[str, Pool](lambda: admission.create_pool("snapshot_reads", SNAPSHOT_READS))
-        # The database that was used last comes last.
+        # Ordered from least to most recently used.
         self._open_databases: dict[_DatabaseKey, _OpenDatabase] = {}
         self._openings: dict[_DatabaseKey, asyncio.Future[_OpenDatabase]] = {}
-        # The reads that took longer than their calls. A repetition of such a call gets its result.
+        # Reads that outlasted their call. A retry of the call picks up the result.
         self._slow_reads: dict[Hashable, asyncio.Future[Any]] = {}
 
     async def ListRepositories(
@@ -163,29 +164,31 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def Open(
         self, request: messages.OpenSnapshotDatabaseRequest, context: Context
     ) -> messages.OpenSnapshotDatabaseResponse:
-        """Find a snapshot, and return the definition of a database."""
+        """Resolve the requested snapshot or point in time, and return it with the definition of one database."""
         repository = self._repositories.get(request.repository, Lane.READERS)
         lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
         find_point = partial(self._statements.find_point, repository, request, lineage)
         manifest, point = await self._run_for_caller(repository, find_point)
-        request.snapshot_id, caller = manifest.snapshot_id, CALLER.get()
-        return await self._read(
-            request,
-            lambda opened: messages.OpenSnapshotDatabaseResponse(
+        request.snapshot_id = manifest.snapshot_id
+        caller = CALLER.get()
+
+        def build_response(opened: _OpenDatabase) -> messages.OpenSnapshotDatabaseResponse:
+            return messages.OpenSnapshotDatabaseResponse(
                 snapshot=_describe_snapshot(opened.point.manifest, caller),
                 point=point,
                 database=opened.database.definition,
                 manifest=encode_manifest(reduce_manifest(opened.point.manifest, request.database)),
                 from_encrypted_repository=opened.point.repository.protection.encrypted,
-            ),
-            point and ChangePosition.from_message(point.position),
-        )
+            )
+
+        until = None if point is None else ChangePosition.from_message(point.position)
+        return await self._read(request, build_response, until)
 
     async def ListPages(
         self, request: messages.ListSnapshotPagesRequest, context: Context
     ) -> messages.ListSnapshotPagesResponse:
-        """Return the next pages of a database."""
+        """List as many pages of a database as fit into one response, after skipping `request.skip` pages."""
 
         def list_pages(opened: _OpenDatabase) -> messages.ListSnapshotPagesResponse:
             pages = opened.database.list_pages()
@@ -198,25 +201,29 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def ReadPages(
         self, request: messages.ReadSnapshotPagesRequest, context: Context
     ) -> messages.SnapshotRecordList:
-        """Return the next records of some pages."""
+        """Return the next batch of records from the requested pages, after skipping `request.skip` records."""
 
         def read_pages(opened: _OpenDatabase) -> messages.SnapshotRecordList:
             rows = opened.database.find_rows(map(_get_page, request.pages))
             skip = request.skip
-            # A page can have gigabytes, so the segments of earlier answers are not read again.
-            while (first_row := next(rows, None)) is not None and skip >= first_row.records:
+            # Each row describes a segment. Skip whole segments without reading them, because a page can hold gigabytes.
+            first_row = next(rows, None)
+            while first_row is not None and skip >= first_row.records:
                 skip -= first_row.records
+                first_row = next(rows, None)
             if first_row is None:
                 return messages.SnapshotRecordList()
-            records = islice(opened.point.read_records(_take_rows(request, chain([first_row], rows))), skip, None)
+
+            rows_to_read = _take_rows(request, chain([first_row], rows))
+            records = islice(opened.point.read_records(rows_to_read), skip, None)
             return messages.SnapshotRecordList(records=_fill_response(request, records))
 
         return await self._read(request, read_pages, ChangePosition.from_until(request))
 
     async def Get(self, request: messages.GetSnapshotRecordsRequest, context: Context) -> messages.SnapshotRecordList:
-        """Return records by their ids."""
+        """Return records by id. Raises ReadTooLarge if their pages or the response exceed the size limits."""
         if len(request.ids) > GET_IDS:
-            raise InvalidRequest(detail=f"it has {len(request.ids):,} record ids, and the limit is {GET_IDS:,}")
+            raise InvalidRequest(detail=f"it contains {len(request.ids):,} record ids, but the limit is {GET_IDS:,}")
 
         def get_records(opened: _OpenDatabase) -> messages.SnapshotRecordList:
             ids = dict.fromkeys((rid.cluster, rid.position) for rid in request.ids)
@@ -233,7 +240,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def ReadSegments(
         self, request: messages.ReadSnapshotSegmentsRequest, context: Context
     ) -> messages.ReadSnapshotSegmentsResponse:
-        """Return the next segments of a database."""
+        """Return the next batch of a database's segments, after skipping `request.skip` segments."""
 
         def read_segments(opened: _OpenDatabase) -> messages.ReadSnapshotSegmentsResponse:
             rows = opened.database.rows
@@ -248,6 +255,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         repository = self._repositories.get(request.repository, Lane.READERS)
         history = await self._run_for_caller(repository, lambda: self._statements.read_history(repository, request))
         entries = history.versions or history.statements
+        # Drop the oldest quarter of the entries until the response fits.
         while len(entries) > 1 and history.ByteSize() > get_max_response_bytes(request):
             del entries[len(entries) * 3 // 4 :]
             history.more = True
@@ -256,12 +264,13 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def _read(
         self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None
     ) -> Result:
-        """Check the caller's right to the snapshot, and call `read` in a thread.
+        """Open the requested database of a snapshot, call `read` on it in a thread, and return the result.
 
-        The guard of the server has checked the right to the database, by its name.
+        With `until`, the database includes the archived changes up to that position. The server has already
+        authorized access to the database name, and `_open_database` authorizes access to the snapshot.
 
         Raises:
-            SnapshotDeleted: the snapshot does not exist after the read.
+            SnapshotDeleted: the snapshot was deleted before or during the read.
         """
         repository = self._repositories.get(request.repository, Lane.READERS)
         snapshot_id = require_snapshot_id(request.snapshot_id)
@@ -272,29 +281,34 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         def read_and_check(opened: _OpenDatabase) -> Result:
             result = read(opened)
-            # The packs of a deleted snapshot stay for a day, and pages may be in the cache.
+            # Reading a deleted snapshot can succeed, because its packs remain for a day and its pages may be cached.
             opened.point.check_not_deleted()
             return result
 
         async def open_and_read() -> Result:
+            key = _DatabaseKey(repository.location, snapshot_id, until, request.database)
             try:
-                opened = await self._open_database(
-                    repository, _DatabaseKey(repository.location, snapshot_id, until, request.database)
-                )
+                opened = await self._open_database(repository, key)
             except UnknownSnapshot:
                 raise reasons.snapshot_deleted(snapshot_id=snapshot_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
+        # The key identifies a retry of this call, which can then pick up the result of a slow read.
         request_bytes = request.SerializeToString(deterministic=True)
         read_key = (PRINCIPAL.get(), type(request), request_bytes, until)
         return await self._run_for_caller(repository, open_and_read, read_key)
 
     async def _open_database(self, repository: RepositoryHandle, key: _DatabaseKey) -> _OpenDatabase:
-        """Return an open database, if the caller may read its recovery point. Raises NotAllowed."""
-        # The points of one snapshot share its page table. But each database has its own changes and its own limit for
-        # them, so that the writers of one database cannot block the readers of another.
-        points = (other.point for other_key, other in self._open_databases.items() if other_key[:2] == key[:2])
-        sibling = next(points, None)
+        """Authorize the caller for a recovery point, and return its database from the cache or the repository.
+
+        A recovery point is a snapshot plus the archived changes up to `key.until`, if that is set.
+
+        Raises:
+            NotAllowed: the recovery point belongs to another cluster.
+        """
+        # Recovery points based on the same snapshot share its page table. Each database still loads its own changes,
+        # under its own size limit, so that heavy writes to one database cannot block the readers of another.
+        sibling = self._find_point_of_same_snapshot(key)
         manifest = sibling.snapshot if sibling else await repository.find_manifest(key.snapshot_id)
         _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
 
@@ -311,20 +325,32 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return _OpenDatabase(point, point.open_database(key.name))
 
         if (opened := self._open_databases.get(key)) is None:
-            # Reading the changes may take longer than a call. Its repetition must not begin again.
+            # Loading the changes can outlast the call, so a retry joins the load in progress instead of restarting it.
             if key not in self._openings:
                 opening = repository.run(open_in_repository)
                 self._openings[key] = asyncio.ensure_future(opening)
                 self._openings[key].add_done_callback(lambda _: self._openings.pop(key))
             opened = await self._openings[key]
+        self._cache_database(key, opened)
+        return opened
+
+    def _find_point_of_same_snapshot(self, key: _DatabaseKey) -> RecoveryPoint | None:
+        for other_key, other in self._open_databases.items():
+            if other_key.location == key.location and other_key.snapshot_id == key.snapshot_id:
+                return other.point
+        return None
+
+    def _cache_database(self, key: _DatabaseKey, opened: _OpenDatabase) -> None:
+        """Mark a database as the most recently used, restart its idle timer, and evict entries beyond the limit."""
         self._close_database(key)
         self._open_databases[key] = opened
         opened.idle_timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close_database, key)
         opened.last_reader = PRINCIPAL.get()
+
+        # For fairness, evict the least recently used databases of the user who has the most open.
         ranked = interleave_by_owner(reversed(self._open_databases.items()), lambda item: item[1].last_reader)
         for surplus_key, _ in ranked[OPEN_SNAPSHOT_DATABASES:]:
             self._close_database(surplus_key)
-        return opened
 
     def _close_database(self, key: _DatabaseKey) -> None:
         opened = self._open_databases.pop(key, None)
@@ -334,7 +360,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def _run_for_caller(
         self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]], read_key: Hashable = None
     ) -> Result:
-        """Run `work` in a slot. Its errors have the repository's address only if the caller may list the addresses."""
+        """Run `work` in a read slot. Errors reveal the repository address only to callers with the `monitor` right."""
         try:
             return await self._run_in_slot(repository, work, read_key)
         except QuiesceError as error:
@@ -347,15 +373,16 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> Result:
         """Wait for one of the repository's slots, and return the result of `work`.
 
-        On a slow link, one segment may take longer than a call. So work with a `read_key` continues after the timeout,
-        and the next call with the same key waits for that work instead of starting again.
+        On a slow link, downloading a single segment can take longer than the timeout. Work with a `read_key` is
+        therefore remembered after a timeout, and the next call with the same key waits for it instead of starting over.
 
         Raises:
             ServerOverloaded: no slot became free.
-            SnapshotReadTimeout: the work takes too long.
+            SnapshotReadTimeout: the work did not finish in time.
         """
         task = self._slow_reads.pop(read_key, None) or await self._start_in_slot(repository, work)
-        if (await asyncio.wait([task], timeout=SNAPSHOT_READ_S))[0]:
+        done, _ = await asyncio.wait([task], timeout=SNAPSHOT_READ_S)
+        if done:
             return cast("Result", task.result())
         if read_key is not None:
             self._slow_reads[read_key] = task
@@ -370,6 +397,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def _start_in_slot(
         self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]
     ) -> asyncio.Future[Result]:
+        """Acquire a read slot, and start `work` as a task that holds the slot until it finishes."""
         try:
             slot = await self._slots[repository.location].wait_and_acquire(PRINCIPAL.get(), QUEUE_S)
         except ServerOverloaded:
@@ -379,10 +407,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         def release_slot(ended: asyncio.Future[Result]) -> None:
             slot.release()
             with contextlib.suppress(asyncio.CancelledError):
-                # The caller may have gone. Without this, asyncio would log the error.
+                # Retrieve the exception, because asyncio would log it if the caller has disconnected.
                 ended.exception()
 
-        # A thread cannot be cancelled. It keeps its slot, so that callers who give up cannot use more memory.
+        # A thread cannot be cancelled, so it keeps its slot. Otherwise abandoned calls could exceed the memory limit.
         task = asyncio.ensure_future(work())
         task.add_done_callback(release_slot)
         return task
@@ -398,36 +426,37 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
 
 def _hide_address(error: QuiesceError, location: str, name: str) -> QuiesceError:
-    """Return an error with the name of a repository in place of its address."""
+    """Return a copy of an error in which the repository name replaces the repository address."""
     if isinstance(error, RepositoryUnusable | DamagedObject):
-        # The texts of a file system or an S3 server have parts of the address in any form.
-        hidden = {"address": name, "detail": "only users with the right `monitor` see the cause"}
+        # Messages from a file system or an S3 server can contain parts of the address in any format.
+        hidden = {"address": name, "detail": "the cause is shown only to users with the `monitor` right"}
         error = error.kind(**error.fields | hidden)
-    # A store may spell its address in another way than the configuration.
+    # The object store may format its address differently from the configuration, so replace both spellings.
     return error.replace_in_fields(location, name).replace_in_fields(error.fields.get("repository", location), name)
 
 
 def is_own_snapshot(lineage: Lineage, manifest: Manifest) -> bool:
-    """Return whether the rights of a cluster's users apply to a snapshot.
+    """Return whether a snapshot belongs to this cluster, so that the rights of the cluster's users apply to it.
 
-    Production is an ancestor of its staging cluster, but has another name. Its snapshots may have databases that the
-    restore has left out.
+    Ancestry alone is not enough. Production is an ancestor of its staging cluster, but its snapshots may contain
+    databases that were excluded from the restore. The two clusters are distinguished by their names.
     """
     has_own_name = manifest.cluster_id == lineage.cluster_id or manifest.cluster_name == lineage.name
     return has_own_name and lineage.includes(manifest)
 
 
 def _authorize_snapshot(lineage: Lineage, manifest: Manifest, until: ChangePosition | None) -> None:
-    """Raise NotAllowed for a point of another cluster, unless the caller could also recover it into this one."""
+    """Raise NotAllowed for another cluster's recovery point, unless the caller could recover it here anyway."""
     caller = CALLER.get()
     if until is not None:
-        # An ancestor may have continued after this cluster was restored from it.
+        # Check the position of the recovery point, because an ancestor may have accepted more writes after this
+        # cluster was restored from it.
         position = msgspec.structs.replace(manifest.log_position, index=until.log_index)
         manifest = msgspec.structs.replace(manifest, log_position=position)
     if caller is not None and RIGHT_RESTORE not in caller.rights and not is_own_snapshot(lineage, manifest):
         roles = format_roles_with_right(RIGHT_RESTORE)
         raise NotAllowed(
-            user=caller.name, right=f"restore (roles with it: {roles}), to read a snapshot of another cluster"
+            user=caller.name, right=f"`restore` (roles that grant it: {roles}), to read a snapshot of another cluster"
         )
 
 
@@ -451,22 +480,22 @@ def _segment_to_message(segment: Segment) -> messages.SnapshotSegment:
 
 
 def _take_rows(request: object, rows: Iterable[SegmentRow]) -> Iterator[SegmentRow]:
-    """Yield the rows whose segments are enough for one answer."""
+    """Yield the rows of as many segments as one response needs."""
     return _take_within_budget(request, rows, lambda row: max(row.raw_length, _MIN_ROW_BYTES))
 
 
 def _fill_response(request: object, items: Iterable[Item]) -> Iterator[Item]:
-    """Yield the items that fit into one answer."""
+    """Yield the items that fit into one response."""
     return _take_within_budget(request, items, lambda item: item.ByteSize() + _ITEM_BYTES)
 
 
 def _take_within_budget(
     request: object, items: Iterable[Result], get_bytes: Callable[[Result], int]
 ) -> Iterator[Result]:
-    """Yield the first item, and the next ones until they exceed the size of an answer."""
+    """Yield items until the response size limit is reached. The first item is always included, however large it is."""
     free_bytes = min(get_max_response_bytes(request), SNAPSHOT_READ_BYTES) - _RESPONSE_BYTES
     for number, item in enumerate(items):
         free_bytes -= get_bytes(item)
-        if number and free_bytes < 0:
+        if number > 0 and free_bytes < 0:
             return
         yield item

@@ -1,4 +1,4 @@
-"""The gRPC services for snapshots and their retention."""
+"""The gRPC services `Snapshots` and `Retention`, which list, verify, restore, pin and delete snapshots."""
 
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
@@ -59,13 +59,14 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, dec
 SNAPSHOTS_SERVICE = snapshots_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
 MAX_REASON_CHARACTERS = 1_000
-# An answer names at most this many other clusters, and as many of their policies.
+# The maximum number of cluster ids, and of policy names, in a response about the snapshots of other clusters.
 MAX_LISTED_OTHERS = 100
+_VERIFY_REPORT_INTERVAL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class _CheckedRestore:
-    """A restore that has passed its checks, and has changed nothing yet."""
+    """A restore that was validated and planned, but has not changed anything yet."""
 
     repository: RepositoryHandle
     manifest: Manifest
@@ -79,10 +80,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
     Args:
         context: the cluster and its repositories.
-        queue: runs the upkeep.
-        pruner: the retention of snapshots.
-        monitor: knows the snapshots that have disappeared, and the recovery windows.
-        idle_s: maximum time without progress of a node during a restore.
+        queue: runs background work, such as repository checks and copies.
+        pruner: applies the retention rules.
+        monitor: tracks missing snapshots and the recovery windows.
+        idle_s: how long a node may go without progress during a restore.
     """
 
     def __init__(
@@ -94,7 +95,6 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         self._pruner = pruner
         self._monitor = monitor
         self._lineage_checker = context.lineage_checker
-        # The number of restores that run.
         self.running_restores = 0
         self._clock = context.clock
         self._idle_s = idle_s
@@ -102,15 +102,15 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def List(
         self, request: snapshots_pb2.ListSnapshotsRequest, context: Context
     ) -> snapshots_pb2.ListSnapshotsResponse:
-        """List the snapshots of a repository, oldest first. Those that are damaged or missing come before them."""
+        """List the snapshots in a repository: damaged and missing snapshots first, then the others, oldest first."""
         repository = self._repositories.get(request.repository)
         summaries = await repository.list_snapshots()
-        summaries = self._monitor.list_missing(repository.location, {summary.id for summary in summaries}) + summaries
-        page_items, token = paginate(request, summaries, lambda summary: summary.id)
+        missing = self._monitor.list_missing(repository.location, {summary.id for summary in summaries})
+        page_items, token = paginate(request, missing + summaries, lambda summary: summary.id)
         return snapshots_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
     async def Get(self, request: snapshots_pb2.GetSnapshotRequest, context: Context) -> snapshots_pb2.SnapshotDetails:
-        """Return one snapshot, or the one from which a target is restored."""
+        """Return the details of a snapshot. With `at`, return the base snapshot for that recovery target."""
         repository = self._repositories.get(request.repository)
         snapshot_id = require_snapshot_id(request.snapshot_id)
         cluster = request.source_cluster
@@ -124,7 +124,11 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Verify(
         self, request: snapshots_pb2.VerifySnapshotRequest, context: Context
     ) -> AsyncIterator[VerifyProgress]:
-        """Check every object of a snapshot."""
+        """Verify every object of a snapshot, and stream the progress. The last message has `done` set.
+
+        The verification runs in a worker thread, and `feed` carries its progress to this handler. A thread cannot be
+        cancelled, so if the caller disconnects, the progress callback stops the thread by raising an exception.
+        """
         repository = self._repositories.get(request.repository, Lane.JOBS)
         snapshot_id = require_snapshot_id(request.snapshot_id)
         loop = asyncio.get_running_loop()
@@ -134,17 +138,17 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         latest_step = VerifyProgress()
 
         def report_progress(step: VerifyProgress) -> None:
-            # Called on the working thread after each segment. Inform the event loop four times per second at most.
+            # The worker thread calls this after each segment, so throttle the updates to the event loop.
             nonlocal reported_at, latest_step
             if cancelled.is_set():
                 raise _VerifyCancelled
-            if step.pages_done == step.pages_total or loop.time() - reported_at >= 0.25:
+            if step.pages_done == step.pages_total or loop.time() - reported_at >= _VERIFY_REPORT_INTERVAL_S:
                 reported_at = loop.time()
                 latest_step = step
                 loop.call_soon_threadsafe(feed.publish, step)
 
         def report_wait(wait: node_pb2.RepositoryWait | None) -> None:
-            # Without messages, the caller would give up during a slow download or an outage.
+            # Keep sending messages, because the caller would otherwise time out during a slow download or an outage.
             if wait is not None:
                 step = copy.deepcopy(latest_step)
                 step.repository_wait.CopyFrom(wait)
@@ -170,12 +174,16 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Restore(
         self, request: snapshots_pb2.RestoreSnapshotRequest, context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
-        """Restore a snapshot into new nodes, or into those that an earlier call did not finish."""
+        """Restore a snapshot into new nodes, and stream their progress. The snapshot is pinned in the meantime.
+
+        If an earlier restore completed on only some of the nodes, this finishes it on the remaining nodes.
+        """
         restore = await self._check_restore(request)
         node_request = restore.node_request
-        # Not in the lane of jobs: the stream would be silent during an outage. The nodes pin the snapshot, too.
+        # The pin does not use `Lane.JOBS`, because waiting out an outage would leave the stream silent. The nodes
+        # also pin the snapshot themselves.
         snapshot_pin = restore.repository.pin_temporarily(
-            node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
+            node_request.snapshot_id, f"cluster {node_request.cluster_id} is being restored from it"
         )
         async with (
             snapshot_pin,
@@ -195,40 +203,27 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def PlanRestore(
         self, request: snapshots_pb2.RestoreSnapshotRequest, context: Context
     ) -> node_pb2.RestorePlan:
-        """Check the nodes and the snapshot of a restore, and change nothing."""
+        """Perform a dry run of a restore: validate the nodes and the snapshot, and return the plan."""
         restore = await self._check_restore(request)
         manifest = restore.manifest
         plan = restore.plan
         exclusions = restore.node_request.exclusions
         until = ChangePosition.from_until(request)
-        described = await restore.repository.run(lambda opened: check_restorable(opened, manifest, exclusions, until))
-        if described is not manifest:
-            plan.point_manifest = _hide_policy_settings(encode_manifest(described))
+        point_manifest = await restore.repository.run(
+            lambda opened: check_restorable(opened, manifest, exclusions, until)
+        )
+        if point_manifest is not manifest:
+            plan.point_manifest = _hide_policy_settings(encode_manifest(point_manifest))
         return plan
 
     async def _check_restore(self, request: snapshots_pb2.RestoreSnapshotRequest) -> _CheckedRestore:
-        """Check the snapshot and the members, and decide what the nodes load."""
+        """Validate the snapshot and the new nodes, and build the restore request that every node will receive."""
         repository = self._repositories.get(request.repository)
         check_members(request.members)
-        # Resolve `latest` once, because every node must load the same snapshot.
-        manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
-        if request.snapshot_id == LATEST and request.HasField("until"):
-            raise InvalidRequest(detail="`until` needs the id of the snapshot that Get returns for the target")
-        if request.standby:
-            await repository.run(lambda opened: check_standby_base(opened, manifest, request.exclusions))
-        elif request.snapshot_id == LATEST:
-            target = RecoveryTarget(end=True)
-            end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
-            check_no_later_changes(manifest, end)
-        async with _connect_to_new_nodes(request) as nodes:
-            try:
-                survey = await survey_new_members(nodes, request.members)
-            except Unavailable as error:
-                # A client would take this error for a failure of the coordinator, and try another one.
-                raise reasons.restore_node_unreachable(
-                    address=error.fields["addresses"], detail=describe_failure(error)
-                ) from error
+        manifest = await _resolve_restore_snapshot(repository, request)
+        survey = await _survey_restore_nodes(request)
         plan = plan_restore(request, manifest, survey.waiting.values())
+
         wanted = node_pb2.RestoreNodeRequest(
             repository=repository.address_with_profile,
             repository_name=repository.name,
@@ -239,7 +234,9 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             exclusions=build_node_exclusions(request, plan),
             with_users=plan.with_users,
         )
-        if ChangePosition.from_until(request) not in (None, ChangePosition(manifest.log_position.index)):
+        # If the target is the snapshot's own position, there are no archived changes to replay.
+        snapshot_position = ChangePosition(manifest.log_position.index)
+        if ChangePosition.from_until(request) not in (None, snapshot_position):
             wanted.until.CopyFrom(request.until)
         if request.standby:
             source = StandbySource(
@@ -255,7 +252,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def AcceptLoss(
         self, request: snapshots_pb2.AcceptLossRequest, context: Context
     ) -> snapshots_pb2.OtherSnapshots:
-        """Accept that the cluster lacks the data of another lineage, or that its recovery window has lost times."""
+        """Acknowledge data loss: backups of another lineage that the cluster lacks, or gaps in its recovery window."""
         repository = self._repositories.get(request.repository)
         manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(repository, dry_run=request.dry_run)
         response = _build_other_snapshots_message(manifests)
@@ -270,13 +267,13 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def HandOver(
         self, request: snapshots_pb2.HandOverSnapshotsRequest, context: Context
     ) -> snapshots_pb2.OtherSnapshots:
-        """Let the policies of this cluster apply their rules to the snapshots of another one."""
+        """Place another cluster's snapshots under the retention rules of this cluster's policies."""
         repository = self._repositories.get(request.repository)
         manifests, is_own_lineage = await self._lineage_checker.find_other_cluster_snapshots(
             repository, request.source_cluster
         )
         if not is_own_lineage:
-            # This cluster never had their data, so the data can be lost completely.
+            # This cluster never held the data in these snapshots, so retention could delete its only copy.
             require_right(RIGHT_PURGE)
         if not request.dry_run:
             await self._lineage_checker.adopt_snapshots(manifests)
@@ -286,10 +283,15 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Explain(
         self, request: snapshots_pb2.ExplainSnapshotRequest, context: Context
     ) -> snapshots_pb2.SnapshotExplanation:
-        """Explain why a snapshot is kept or will be removed."""
+        """Explain why retention keeps or removes a snapshot.
+
+        Normally the snapshot's policy decides. If none of this cluster's policies manages the snapshot, it is always
+        kept, and the response lists its pins and the reason why it is unmanaged.
+        """
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
         manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
+
         decision: retention_pb2.RetentionDecision | None = None
         if manifest.policy:
             try:
@@ -297,16 +299,20 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             except QuiesceError as error:
                 if not is_error(error, reasons.unknown_policy):
                     raise
-                fallback_reason = f"its policy {manifest.policy} no longer exists: only an operator deletes it"
+                fallback_reason = f"its policy {manifest.policy} no longer exists, so it can only be deleted manually"
             else:
+                # Used only if the policy exists, but made no decision about this snapshot.
                 fallback_reason = (
                     f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}: "
                     "see `quiesce snapshots hand-over --help`"
                 )
                 if await self._lineage_checker.is_abandoned(manifest, with_changes=True):
-                    fallback_reason = "its cluster was set back after it: only an operator deletes it"
+                    fallback_reason = (
+                        "its cluster was rolled back to an earlier state, so it can only be deleted manually"
+                    )
         else:
-            fallback_reason = "no policy created it: only an operator deletes it"
+            fallback_reason = "no policy created it, so it can only be deleted manually"
+
         if decision is None:
             pins = await repository.run(lambda opened: read_pin_reasons(opened, now_ms, manifest.snapshot_id))
             causes = (*(f"pinned: {reason}" for reason in pins.values()), fallback_reason)
@@ -318,9 +324,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Delete(
         self, request: snapshots_pb2.DeleteSnapshotRequest, context: Context
     ) -> snapshots_pb2.DeleteSnapshotResponse:
-        """Remove one snapshot. With `force`, one that has disappeared is no longer reported.
+        """Delete a snapshot.
 
-        `force` needs the right `purge` only if the deletion would be refused without it.
+        `force` is required for the last snapshot, for a damaged one, and to stop reporting one that has disappeared.
+        The deletion is first tried without `force`, so that the `purge` right is required only in those cases.
         """
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
@@ -330,18 +337,18 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         except QuiesceError as error:
             if not is_error(error, reasons.last_snapshot, DamagedObject, UnknownSnapshot):
                 raise
-            # A snapshot that cannot be read, or has disappeared, may be the last one too.
+            # An unreadable or missing snapshot needs `force` too, because it may be the last snapshot.
             if not request.force:
                 raise
             require_right(RIGHT_PURGE)
             existed = await repository.run(partial(remove, force=True))
         self._queue.request(WorkKind.CHECK)
+
         if not existed:
-            if not any(
-                summary.id == request.snapshot_id for summary in self._monitor.list_missing(repository.location, ())
-            ):
+            missing = self._monitor.list_missing(repository.location, ())
+            if not any(summary.id == request.snapshot_id for summary in missing):
                 raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)
-            # If this fails, the next look finds the deletion.
+            # Stop reporting the snapshot as missing right away. If this check fails, the next one sees the deletion.
             with contextlib.suppress(QuiesceError, WorkPostponed):
                 await self._monitor.check_repository(repository.location)
         return snapshots_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
@@ -349,13 +356,14 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Pin(
         self, request: snapshots_pb2.PinSnapshotRequest, context: Context
     ) -> snapshots_pb2.PinSnapshotResponse:
-        """Protect a snapshot from removal."""
+        """Pin a snapshot, so that retention does not delete it or its copies."""
         if not request.reason or len(request.reason) > MAX_REASON_CHARACTERS:
             raise InvalidRequest(detail=f"a pin needs a reason of 1 to {MAX_REASON_CHARACTERS} characters")
         now_ms = self._clock()
         author = request.by or markers.describe_process()
-        if (caller := CALLER.get()) is not None and RIGHT_COORDINATE not in caller.rights:
-            # A user cannot pin in the name of another one.
+        caller = CALLER.get()
+        if caller is not None and RIGHT_COORDINATE not in caller.rights:
+            # Users cannot pin on behalf of another user.
             author = caller.name
 
         def pin_in_repository(repository: Repository) -> str:
@@ -371,7 +379,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def Unpin(
         self, request: snapshots_pb2.UnpinSnapshotRequest, context: Context
     ) -> snapshots_pb2.UnpinSnapshotResponse:
-        """Remove the protection of a snapshot."""
+        """Unpin a snapshot, and return the number of pins that were removed."""
         repository = self._repositories.get(request.repository)
         count = await repository.run(lambda opened: unpin_snapshot(opened, require_snapshot_id(request.snapshot_id)))
         await self._pruner.copy_pins(repository.location)
@@ -380,7 +388,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def ListRepositories(
         self, request: snapshots_pb2.ListRepositoriesRequest, context: Context
     ) -> snapshots_pb2.ListRepositoriesResponse:
-        """Return the protection of the repositories."""
+        """Return the status of one repository or of all repositories, including their encryption and locks."""
         location = self._repositories.get(request.repository).location if request.repository else None
         names = [name for name, address in self._repositories.configured.items() if location in (None, address)]
         routes = list_copy_routes(await self._policies.load_policies(), self._repositories.find_location)
@@ -394,13 +402,44 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     async def AcceptRepository(
         self, request: snapshots_pb2.AcceptRepositoryRequest, context: Context
     ) -> snapshots_pb2.RepositoryStatus:
-        """Make the cluster remember the repository that is at an address now."""
+        """Trust the repository that is now at a configured address, in place of the one that the cluster recorded."""
         if not request.id:
-            raise InvalidRequest(detail="the id of the repository is missing; ListRepositories returns it")
+            raise InvalidRequest(detail="the repository id is missing; call ListRepositories to get it")
         repository = self._repositories.get(request.repository)
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
         self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
+
+
+async def _resolve_restore_snapshot(
+    repository: RepositoryHandle, request: snapshots_pb2.RestoreSnapshotRequest
+) -> Manifest:
+    """Return the manifest of the snapshot to restore, after checking that it suits the request."""
+    # Resolve `latest` once, because every node must load the same snapshot.
+    manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
+    if request.snapshot_id == LATEST and request.HasField("until"):
+        raise InvalidRequest(
+            detail="`until` cannot be used with `latest`; use the snapshot id that Get returns for the recovery target"
+        )
+    if request.standby:
+        await repository.run(lambda opened: check_standby_base(opened, manifest, request.exclusions))
+    elif request.snapshot_id == LATEST:
+        # Restoring `latest` must not silently drop changes that were archived after the snapshot.
+        target = RecoveryTarget(end=True)
+        end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
+        check_no_later_changes(manifest, end)
+    return manifest
+
+
+async def _survey_restore_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -> NewMembers:
+    async with _connect_to_new_nodes(request) as nodes:
+        try:
+            return await survey_new_members(nodes, request.members)
+        except Unavailable as error:
+            # The client would mistake Unavailable for a coordinator failure, and retry on another coordinator.
+            raise reasons.restore_node_unreachable(
+                address=error.fields["addresses"], detail=describe_failure(error)
+            ) from error
 
 
 @contextlib.asynccontextmanager
@@ -421,7 +460,7 @@ def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshots_p
 
 
 class _VerifyCancelled(Exception):
-    pass
+    """Raised in the worker thread to stop a verification whose caller has disconnected."""
 
 
 class RetentionService(RetentionServicer):
@@ -433,7 +472,7 @@ class RetentionService(RetentionServicer):
     async def Plan(
         self, request: retention_pb2.PlanRetentionRequest, context: Context
     ) -> retention_pb2.PlanRetentionResponse:
-        """Return what the rules of a policy would do."""
+        """Return which snapshots a policy's retention rules would keep or remove."""
         decisions = await self._pruner.plan_retention(request.policy, after_next_run=request.after_next_run)
         page_items, token = paginate(
             request, decisions, lambda decision: f"{decision.repository}/{decision.snapshot_id}"
@@ -443,9 +482,9 @@ class RetentionService(RetentionServicer):
     async def Apply(
         self, request: retention_pb2.ApplyRetentionRequest, context: Context
     ) -> retention_pb2.ApplyRetentionResponse:
-        """Remove the snapshots that no rule of a policy keeps."""
+        """Apply a policy's retention rules, and delete the snapshots that they do not keep."""
         response = await self._pruner.apply_retention(request.policy)
-        # The snapshots are deleted, so the call must not fail.
+        # The snapshots are already deleted, so drop details from an oversized response rather than fail the call.
         for field_name in ("decisions", "refused", "removed"):
             if response.ByteSize() > RESPONSE_BYTES:
                 response.ClearField(field_name)
@@ -454,7 +493,7 @@ class RetentionService(RetentionServicer):
     async def Collect(
         self, request: retention_pb2.CollectGarbageRequest, context: Context
     ) -> retention_pb2.CollectGarbageResponse:
-        """Remove objects that no snapshot needs."""
+        """Run garbage collection, which deletes the objects that no snapshot references."""
         grace_ms = request.grace_ms if request.HasField("grace_ms") else None
         if grace_ms is not None and grace_ms < self._pruner.grace_ms and not request.dry_run:
             # With a shorter grace period, callers could delete files that a running backup or restore still needs.
@@ -464,10 +503,15 @@ class RetentionService(RetentionServicer):
 
 
 def _hide_policy_settings(encoded_manifest: bytes) -> bytes:
-    """Return a manifest as the caller may see it. The assertions of its policies may quote records of any database."""
+    """Redact the policy settings in a manifest, unless the caller can read all databases.
+
+    The settings include assertions, which can contain record values from any database.
+    """
     caller = CALLER.get()
     if not encoded_manifest or caller is None or (RIGHT_READ in caller.rights and not caller.databases):
         return encoded_manifest
     manifest = decode_manifest(encoded_manifest)
-    policies = manifest.policies and [PolicyDocument(policy.name, "{}") for policy in manifest.policies]
+    policies = manifest.policies
+    if policies:
+        policies = [PolicyDocument(policy.name, "{}") for policy in policies]
     return encode_manifest(msgspec.structs.replace(manifest, policies=policies))

@@ -1,4 +1,4 @@
-"""Calls that carry a file. Each step has a deadline, and an upload has flow control."""
+"""Helpers for gRPC calls that upload or download a file, with a timeout per message and flow control for uploads."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quiesce_core.server.calls import Context
 
 
 class FileCall:
-    """One call. Its requests have either `header` or `data`. `stall_s` is the maximum time for one message."""
+    """A call that transfers a file. Each request contains `header` or `data`. `stall_s` is the timeout per message."""
 
     def __init__(self, context: Context, stall_s: float) -> None:
         self._context = context
@@ -27,14 +27,14 @@ class FileCall:
         """Return the header of an upload. Raises InvalidRequest."""
         request = await self._read_next_request()
         if request is None or request.WhichOneof("part") != "header":
-            raise InvalidRequest(detail="the first message of a call must be its header")
+            raise InvalidRequest(detail="the first message of an upload must be its header")
         return request.header
 
     async def receive_file(self, directory: SpoolDirectory, path: Path, response_type: Callable[..., Message]) -> None:
-        """Write the received data to a file.
+        """Write the uploaded data to `path`, and charge its size to the spool directory.
 
-        After each window, the size is counted and confirmed to the caller, as `received`. A caller that waits for the
-        confirmation has no data in transit when the file is refused.
+        After every `WINDOW_BYTES`, the bytes so far are acknowledged in a `response_type(received=...)` message. A
+        caller that waits for each acknowledgement has no data in flight if the file is rejected as too large.
         """
         received_bytes = acknowledged_bytes = 0
         await self.send(response_type(received=0))
@@ -57,7 +57,7 @@ class FileCall:
                 request = await self._context.read()
         except TimeoutError:
             raise DeadlineExceeded(
-                operation="The upload of the next part of the file", seconds=f"{self._stall_s:g}"
+                operation="Uploading the next part of the file", seconds=f"{self._stall_s:g}"
             ) from None
         return None if request is grpc.aio.EOF else request
 
@@ -67,6 +67,4 @@ class FileCall:
             async with asyncio.timeout(self._stall_s):
                 await self._context.write(message)
         except TimeoutError:
-            raise DeadlineExceeded(
-                operation="The delivery of the next response", seconds=f"{self._stall_s:g}"
-            ) from None
+            raise DeadlineExceeded(operation="Sending the next response", seconds=f"{self._stall_s:g}") from None

@@ -1,1 +1,1 @@
-"""What a coordinator stores in the cluster: documents, runs and its leader lease. Start with `documents.py`."""
+"""The state that coordinators keep in the cluster, such as jobs and the leader lease. Start with `documents.py`."""

@@ -1,9 +1,11 @@
-"""Reads the change log of the cluster, and compares it with an archive.
+"""Detects a rolled-back cluster by comparing its change log with the archive.
 
-A cluster that starts from old copies of its disks keeps its id, and uses the same positions for other changes. The
-archived position that it remembers goes back with it, so the two timelines are equal up to there.
+A cluster that is started from old copies of its disks keeps its id, but reuses log positions for different changes.
+Its record of the last archived position is rolled back as well. The cluster and the archive therefore agree up to that
+position, and only later changes need to be compared.
 
-A majority of the voters confirms everything that is read here. So one damaged replica does not look like a rollback.
+Every read in this module is confirmed by a majority of the voters, so that one damaged replica is not mistaken for a
+rollback.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from quiesce.errors import DamagedObject, NoLeader, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
@@ -22,13 +24,21 @@ from quiesce_core.repository.archive.outline import join_spans
 from quiesce_core.server.daemon_client import DaemonClient
 
 
+class _ArchiveTail(NamedTuple):
+    """The newest archived changes, summarized for a comparison with the change log."""
+
+    # The ranges of log positions that the digest covers, oldest first.
+    spans: list[ArchiveSpan]
+    digest: bytes
+
+
 async def fetch_change_log(client: DaemonClient) -> ChangeLogStatus:
-    """Return the state of the change log after all writes that were confirmed so far."""
+    """Return the status of the change log, including all writes that were acknowledged before this call."""
     return (await client.admin.get_change_log()).status
 
 
 async def fetch_log_end(client: DaemonClient, cluster_id: str) -> ChangePosition:
-    """Return a position that is after every write that was confirmed before. Raises WrongCluster or ChangeLogOff."""
+    """Return a position that follows every write acknowledged so far. Raises WrongCluster or ChangeLogOff."""
     async with contextlib.aclosing(client.admin.watch_all(None)) as responses:
         token = WatchToken.from_message((await anext(responses)).token)
     if token.cluster_id != cluster_id:
@@ -37,7 +47,7 @@ async def fetch_log_end(client: DaemonClient, cluster_id: str) -> ChangePosition
 
 
 async def is_unchanged_since_promotion(client: DaemonClient, change_log: ChangeLogStatus) -> bool:
-    """Return whether the change log reaches back to the promotion of the cluster, and has no change of a database."""
+    """Return whether the change log goes back to the cluster's promotion, and contains no change to any database."""
     start = WatchToken(client.cluster_id or "", ChangePosition.from_message(change_log.complete_after))
     has_promotion = False
     async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
@@ -58,54 +68,95 @@ async def has_diverged(
     end: ArchiveEnd,
     run: Callable[[Callable[[], Any]], Awaitable[Any]],
 ) -> bool:
-    """Return whether an archive has other changes than the cluster. Usually this compares nothing, or one file.
+    """Return whether the archive contains changes or checkpoints that differ from the cluster's change log.
 
-    `run` runs a call to the repository in a thread.
+    Only positions that the cluster has not recorded as archived are compared. Usually that is one file at most.
+
+    Args:
+        client: reads the change log.
+        cluster_id: the id that the cluster is expected to have.
+        change_log: the current status of the change log.
+        archive: the archive to compare it with.
+        end: the number and position of the archive's last file.
+        run: runs a blocking repository call in a thread.
     """
-    after = max(map(ChangePosition.from_message, (change_log.archived, change_log.complete_after)))
+    archived_until = ChangePosition.from_message(change_log.archived)
+    log_start = ChangePosition.from_message(change_log.complete_after)
+    after = max(archived_until, log_start)
     if not change_log.enabled or end.position <= after:
         return False
     if await fetch_log_end(client, cluster_id) < end.position:
+        # The archive is ahead of the cluster.
         return True
-    archived = hashlib.blake2b()
+
+    tail: _ArchiveTail = await run(lambda: _read_archive_tail(archive, end, after))
+    return await _differs_from_change_log(client, cluster_id, tail, after)
+
+
+async def _differs_from_change_log(
+    client: DaemonClient, cluster_id: str, tail: _ArchiveTail, after: ChangePosition
+) -> bool:
+    """Return whether the newest archived changes differ from the cluster's change log, as they can after a rollback.
+
+    `tail` holds the position ranges (spans) of the newest change files, and a hash of their changes. The same ranges
+    are streamed from the cluster and hashed for comparison. An archived checkpoint that is missing from the change log
+    also counts as a difference. Positions up to `after` are ignored.
+    """
+    # Checkpoints are identified by their log time.
+    unmatched_checkpoints: set[int] = set()
+    for span in tail.spans:
+        unmatched_checkpoints.update(entry.log_time_ms for entry in span.checkpoints if entry.index > after.log_index)
+
     committed = hashlib.blake2b()
-    spans: list[ArchiveSpan] = await run(lambda: _hash_last_changes(archived, archive, end, after))
-    checkpoints = {entry.log_time_ms for span in spans for entry in span.checkpoints if entry.index > after.log_index}
-    for span in spans:
-        async with contextlib.aclosing(
-            client.admin.watch_all(WatchToken(cluster_id, max(after, span.after)))
-        ) as responses:
+    for span in tail.spans:
+        start = WatchToken(cluster_id, max(after, span.after))
+        async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
             async for response in responses:
                 for change in response.changes:
-                    checkpoints.discard(change.event.checkpoint_log_time_ms)
+                    unmatched_checkpoints.discard(change.event.checkpoint_log_time_ms)
                     if ChangePosition.from_message(change.position) <= span.until and not change.HasField("event"):
                         committed.update(change.SerializeToString(deterministic=True))
                 if ChangePosition.from_message(response.token.position) >= span.until:
                     break
             else:
+                # The stream closed before it reached the end of the span.
                 raise NoLeader
-    return bool(checkpoints) or archived.digest() != committed.digest()
+    return bool(unmatched_checkpoints) or tail.digest != committed.digest()
 
 
-def _hash_last_changes(
-    digest: hashlib.blake2b, archive: Archive, end: ArchiveEnd, after: ChangePosition
-) -> list[ArchiveSpan]:
-    """Hash the last readable file that has changes. Return its span, and those of the empty files after it.
+def _read_archive_tail(archive: Archive, end: ArchiveEnd, after: ChangePosition) -> _ArchiveTail:
+    """Find the newest readable change file that is not empty, and hash its changes that follow `after`.
 
-    A change has its time and the checksums of its record clusters, so an equal one vouches for those before it.
+    The search goes backwards from `end`. The result covers that file and the empty files that follow it. One file is
+    enough, because each change includes its timestamp and the checksums of its record clusters: if it matches the
+    change log, the earlier changes match too.
     """
+    digest = hashlib.blake2b()
     spans: list[ArchiveSpan] = []
-    for number in (number for number in archive.iter_numbers_backwards() if number <= end.number):
+    for number in archive.iter_numbers_backwards():
+        if number > end.number:
+            continue
         try:
             file = archive.read_file(number)
         except DamagedObject:
-            continue  # no restore passes this file
-        if (span := file.header.span).until <= after:
+            continue  # safe to skip, because no restore can get past a damaged file
+        span = file.header.span
+        if span.until <= after:
             break
+
         if not span.gap:
-            spans[:1] = join_spans([span, spans[0]]) if spans and spans[0].after == span.until else [span, *spans[:1]]
+            spans = _prepend_span(span, spans)
         for change in select_changes(archive.decode_changes(file), span, after, None, None):
             digest.update(change.SerializeToString(deterministic=True))
-        if file.header.changes_by_minute or span.after <= after:
+
+        has_changes = bool(file.header.changes_by_minute)
+        if has_changes or span.after <= after:
             break
-    return spans
+    return _ArchiveTail(spans, digest.digest())
+
+
+def _prepend_span(span: ArchiveSpan, later_spans: list[ArchiveSpan]) -> list[ArchiveSpan]:
+    """Return `span` followed by `later_spans`, merging it with the first of them if the two are adjacent."""
+    if later_spans and later_spans[0].after == span.until:
+        return [*join_spans([span, later_spans[0]]), *later_spans[1:]]
+    return [span, *later_spans]

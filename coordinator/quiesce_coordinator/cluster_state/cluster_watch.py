@@ -1,7 +1,8 @@
-"""Keeps the coordinator's list of members up to date, and notices if its cluster was restored or salvaged.
+"""Keeps the coordinator's member list up to date, and detects when its cluster was restored or salvaged.
 
-A client stays with the cluster id that it saw first. A coordinator follows another id only if its own is an ancestor.
-Any other cluster may be an empty installation or a mistake in the addresses, so an operator must decide.
+A restore or salvage creates a cluster with a new id, but a client stays bound to the first cluster id that it saw. The
+coordinator switches to the new cluster only if it descends from the old one. An unrelated cluster may be an empty
+installation or the result of a wrong address, so an operator must decide.
 """
 
 from __future__ import annotations
@@ -26,12 +27,14 @@ _STATUS_TIMEOUT_S = 2.0
 async def watch_cluster_members(
     client: AsyncClient, addresses: Sequence[str], is_restoring: Callable[[], bool]
 ) -> None:
-    """Refresh the members regularly, because all known members may be replaced between two backups.
+    """Poll the member list, and return once a cluster restored or salvaged from this one has taken over `addresses`.
 
-    Return if a descendant of the cluster has replaced it at the configured `addresses`. While `is_restoring`, this
-    continues: the first nodes of a restore form a cluster before the last node has its data.
+    Polling keeps the client's addresses current, since all members may be replaced between two backups. The function
+    does not return while `is_restoring()` is true, because the first nodes of a restore form a cluster before the last
+    node has loaded its data.
     """
     member_addresses: set[str] = set()
+    # The last unrelated cluster that was logged, to avoid repeating the error on every poll.
     refused_id = ""
     while True:
         with contextlib.suppress(QuiesceError, TimeoutError):
@@ -39,27 +42,31 @@ async def watch_cluster_members(
                 member_addresses = {member.address for member in (await client.admin.members()).members}
             await asyncio.sleep(MEMBERS_INTERVAL_S)
             continue
+
+        # The poll failed, so check whether a different cluster is now running at the configured addresses.
         old_id = client.cluster_id or ""
         lineage = await _fetch_replacement_lineage(client, old_id, addresses, member_addresses) if old_id else None
         if lineage is not None and not is_restoring():
             if lineage.descends_from(old_id):
-                log.warning("the cluster was replaced; starting again", old_id=old_id, new_id=lineage.cluster_id)
+                log.warning("the cluster was replaced; restarting", old_id=old_id, new_id=lineage.cluster_id)
                 return
             if lineage.cluster_id != refused_id:
                 refused_id = lineage.cluster_id
                 error = WrongCluster(actual=refused_id, expected=old_id)
-                log.error("another cluster answers, and is not followed", error=error.message())
+                log.error("ignoring an unrelated cluster at the configured addresses", error=error.message())
         await asyncio.sleep(_STATUS_TIMEOUT_S)
 
 
 async def translate_wrong_cluster(
     client: AsyncClient, addresses: Sequence[str], own_address: str, error: QuiesceError
 ) -> QuiesceError:
-    """Return an error that clients retry if the coordinator is about to follow a restored cluster; otherwise `error`.
+    """Replace WrongCluster with a retryable error if the coordinator is about to switch to a restored cluster.
 
-    `watch_cluster_members` needs some seconds to notice a restore, but the next command of a script comes at once.
+    `watch_cluster_members` takes a few seconds to detect a restore, but a script sends its next command immediately.
+    Any other error is returned unchanged.
     """
-    if isinstance(error, WrongCluster) and (old_id := client.cluster_id) and error.fields.get("expected") == old_id:
+    old_id = client.cluster_id
+    if isinstance(error, WrongCluster) and old_id and error.fields.get("expected") == old_id:
         lineage = await _fetch_lineage(client, addresses)
         if lineage is not None and lineage.cluster_id != old_id and lineage.descends_from(old_id):
             return CoordinatorNotLeader(address=own_address, leader_address=None)
@@ -67,9 +74,10 @@ async def translate_wrong_cluster(
 
 
 def find_replacement_cluster(old_id: str, statuses: Sequence[NodeStatus], member_statuses: Sequence[NodeStatus]) -> str:
-    """Return the id of the only cluster in `statuses`, if it has a leader and the old one is gone; otherwise "".
+    """Return the id of the cluster that replaced `old_id`, or an empty string if there is no clear replacement.
 
-    `statuses` are from the configured addresses, `member_statuses` from the other addresses of the old members.
+    The nodes at the configured addresses (`statuses`) must all be in one cluster that has a leader. Neither they nor
+    the other former members (`member_statuses`) may still be in the old cluster.
     """
     cluster_ids = {status.cluster_id for status in statuses} - {""}
     if len(cluster_ids) != 1 or any(status.cluster_id == old_id for status in (*statuses, *member_statuses)):
@@ -89,7 +97,7 @@ async def _fetch_replacement_lineage(
 
 
 async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Lineage | None:
-    # The new cluster refuses the old client.
+    # Use a new client, because the existing one is bound to the old cluster id and would be rejected.
     with contextlib.suppress(QuiesceError):
         async with AsyncClient(addresses, timeout=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
             return Lineage.from_member_list((await new_client.admin.members()).proto)

@@ -1,6 +1,7 @@
-"""Documents of one class in the system database. A write fails if another process has changed the document since.
+"""A typed document store on top of the cluster's system database.
 
-All state of the coordinator is stored there, so another coordinator can continue after a crash.
+Coordinators keep all their state there, so that another coordinator can take over after a crash. Writes use optimistic
+concurrency control: a write fails if another process has changed the document since it was read.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 import structlog
@@ -37,7 +38,7 @@ log = structlog.get_logger()
 
 Value = TypeVar("Value")
 _CONFLICT_RETRIES = 5
-_LOST_WRITE = "A write got no answer, and may have been applied"
+_LOST_WRITE = "A write received no response and may have been applied"
 
 
 @dataclass(slots=True)
@@ -47,20 +48,20 @@ class StoredDocument(Generic[Value]):
     rid: RID
     version: int
     value: Value
-    # A value whose write got no answer, so it may or may not be stored.
+    # The value of a write that received no response, and so may or may not be stored.
     unconfirmed_value: Value | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DocumentClass(Generic[Value]):
-    """A class of documents.
+    """Describes how values of one type are stored as documents.
 
     Args:
-        name: the name of the class.
-        key: the field with unique values.
-        encode: returns the fields of a document.
-        decode: returns the value of a document. Raises QuiesceError, KeyError, TypeError or ValueError if it is
-            malformed.
+        name: the class name in the system database.
+        key: the name of the field that uniquely identifies a document.
+        encode: converts a value to document fields.
+        decode: converts document fields to a value. Raises QuiesceError, KeyError, TypeError or ValueError if the
+            document is malformed.
     """
 
     name: str
@@ -86,8 +87,12 @@ def define_json_class(
     )
 
 
-# The store of a second document, that document, and its new value. Both documents change in one transaction.
-JointUpdate: TypeAlias = "tuple[DocumentStore[Value], StoredDocument[Value], Value]"
+class JointUpdate(NamedTuple, Generic[Value]):
+    """An update to a second document, committed in the same transaction as the main write."""
+
+    store: DocumentStore[Value]
+    entry: StoredDocument[Value]
+    value: Value
 
 
 class DocumentStore(Generic[Value]):
@@ -96,7 +101,7 @@ class DocumentStore(Generic[Value]):
     def __init__(self, client: AsyncClient, document_class: DocumentClass[Value]) -> None:
         self._client = client
         self._class = document_class
-        # The documents that the last `load_all` has left out: the reason for each key.
+        # The documents that the last `load_all` could not decode, as a map from key to error message.
         self.unreadable: dict[str, str] = {}
 
     async def ensure_class(self) -> None:
@@ -104,7 +109,7 @@ class DocumentStore(Generic[Value]):
         await _ensure_class(self._client, self._class.name, key=self._class.key)
 
     async def create(self, value: Value, *, joint_update: JointUpdate[Any] | None = None) -> StoredDocument[Value]:
-        """Write a new document. `joint_update` changes another document in the same transaction.
+        """Create and return a document. If `joint_update` is given, apply it in the same transaction.
 
         Raises:
             DuplicateKey: a document with this key exists.
@@ -112,36 +117,40 @@ class DocumentStore(Generic[Value]):
         """
         operations = [records.create(self._encode_document(value), class_name=self._class.name)]
         if joint_update is not None:
-            store, other_entry, other_value = joint_update
-            operations.append(store.build_update(other_entry, other_value))
+            operations.append(joint_update.store.build_update(joint_update.entry, joint_update.value))
+
         try:
             written = await self._client.database(SYSTEM).write(operations)
         except OutcomeUnknown:
-            # If the document was written, return it. Otherwise a job would exist that no coordinator runs.
+            # The response was lost, so check whether the write was applied. Reporting a successful write as failed
+            # could leave a job that no coordinator runs.
             with wrap_errors_after_change(_LOST_WRITE):
                 entries = await self.load_all()
             for entry in entries:
                 if entry.value == value:
                     return entry
             raise
+
         if joint_update is not None:
-            other_entry.version = written[1].version
-            other_entry.value = other_value
+            joint_update.entry.version = written[1].version
+            joint_update.entry.value = joint_update.value
         return StoredDocument(written[0].rid, written[0].version, value)
 
     async def update_jointly(
         self, entry: StoredDocument[Value], value: Value, joint_update: JointUpdate[Any]
     ) -> StoredDocument[Value]:
-        """Change a document and another one in one transaction, and return the changed document.
+        """Update a document and apply `joint_update` in one transaction. Return the updated document.
 
         Raises:
-            StaleVersion, UnknownRecord: one of the two was changed or removed.
+            StaleVersion, UnknownRecord: either document was changed or removed.
         """
-        store, other_entry, other_value = joint_update
-        operations = [self.build_update(entry, value), store.build_update(other_entry, other_value)]
+        operations = [
+            self.build_update(entry, value),
+            joint_update.store.build_update(joint_update.entry, joint_update.value),
+        ]
         written = await self._client.database(SYSTEM).write(operations)
-        other_entry.version = written[1].version
-        other_entry.value = other_value
+        joint_update.entry.version = written[1].version
+        joint_update.entry.value = joint_update.value
         return StoredDocument(entry.rid, written[0].version, value)
 
     def build_update(self, entry: StoredDocument[Value], value: Value) -> Operation:
@@ -149,38 +158,47 @@ class DocumentStore(Generic[Value]):
         return records.update(entry.rid, self._encode_document(value), expected_version=entry.version)
 
     async def compare_and_set(self, entry: StoredDocument[Value], value: Value) -> None:
-        """Write a new value if the document has not changed since it was read.
+        """Write a new value if the document has not changed since it was read, and update `entry` in place.
+
+        After a lost response or a version conflict, the document is read back to see what happened. If it holds the
+        new value, the write succeeded. If it holds the value of our own earlier, unconfirmed write, there was no real
+        conflict, and the write is retried.
 
         Raises:
-            StaleVersion, UnknownRecord: another process has changed or removed the document.
+            StaleVersion, UnknownRecord: another process changed or removed the document.
         """
         try:
-            version = (await self._client.database(SYSTEM).write([self.build_update(entry, value)]))[0].version
+            written = await self._client.database(SYSTEM).write([self.build_update(entry, value)])
+            version = written[0].version
         except (OutcomeUnknown, StaleVersion) as error:
-            # The stored value may come from this write, or from an earlier write that got no answer.
-            unconfirmed_value = entry.unconfirmed_value
-            if isinstance(error, OutcomeUnknown):
+            earlier_unconfirmed_value = entry.unconfirmed_value
+            is_response_lost = isinstance(error, OutcomeUnknown)
+            if is_response_lost:
                 entry.unconfirmed_value = value
-            with wrap_errors_after_change(_LOST_WRITE, has_changed=isinstance(error, OutcomeUnknown)):
+
+            with wrap_errors_after_change(_LOST_WRITE, has_changed=is_response_lost):
                 record = (await self._client.database(SYSTEM).get([entry.rid])).get(entry.rid)
-            if record is None or (stored_value := self._class.decode(record.document())) not in (
-                value,
-                unconfirmed_value,
-            ):
+            if record is None:
                 raise
+            stored_value = self._class.decode(record.document())
+            if stored_value not in (value, earlier_unconfirmed_value):
+                raise
+
             version = record.version
             if stored_value != value:
+                # Our earlier write was applied after all, so retry on top of it.
                 entry.version = version
                 entry.value = stored_value
                 entry.unconfirmed_value = None
                 await self.compare_and_set(entry, value)
                 return
+
         entry.version = version
         entry.value = value
         entry.unconfirmed_value = None
 
     async def put(self, entry: StoredDocument[Value] | None, value: Value) -> None:
-        """Create a document if `entry` is None, or update it if it differs. Raises the errors of these two."""
+        """Call `create` if `entry` is None, or `compare_and_set` if the value differs from the stored one."""
         if entry is None:
             await self.ensure_class()
             await self.create(value)
@@ -191,31 +209,34 @@ class DocumentStore(Generic[Value]):
         """Remove a document if it has not changed since it was read.
 
         Raises:
-            StaleVersion, UnknownRecord: another process has changed or removed the document.
+            StaleVersion, UnknownRecord: another process changed or removed the document.
         """
         await self._client.database(SYSTEM).write([records.delete(entry.rid, expected_version=entry.version)])
 
     async def load_all(self) -> list[StoredDocument[Value]]:
-        """Return all documents, in no order. Documents that cannot be decoded are logged and left out."""
+        """Return all documents, in no particular order. Documents that cannot be decoded are logged and skipped."""
         entries = []
         unreadable = {}
         for record in await self._read_records():
             try:
                 entries.append(StoredDocument(record.rid, record.version, self._decode_record(record)))
             except (QuiesceError, KeyError, TypeError, ValueError) as error:
-                log.warning("document cannot be read", of=self._class.name, rid=str(record.rid), error=str(error))
+                log.warning(
+                    "could not decode a stored document", of=self._class.name, rid=str(record.rid), error=str(error)
+                )
                 with contextlib.suppress(QuiesceError):
                     unreadable[str(record.document().get(self._class.key))] = str(error)
         self.unreadable = unreadable
         return entries
 
     async def load_single(self) -> Value | None:
-        """Return the value of a class that has one document at most."""
+        """Return the value of the only document in this class, or None if there is no document."""
         return next((entry.value for entry in await self.load_all()), None)
 
     async def store_single(self, value: Value) -> None:
-        """Write the only document of a class. Raises StaleVersion or DuplicateKey if another process does the same."""
-        await self.put(next(iter(await self.load_all()), None), value)
+        """Write the only document in this class. Raises StaleVersion or DuplicateKey on a concurrent write."""
+        entry = next(iter(await self.load_all()), None)
+        await self.put(entry, value)
 
     async def _read_records(self) -> list[RawRecord]:
         try:
@@ -232,9 +253,10 @@ class DocumentStore(Generic[Value]):
 
 
 class ConfirmedDocumentStore(DocumentStore[Value]):
-    """A store whose reads a majority of the replicas confirms. They may raise NoMajorityAgrees.
+    """A store whose reads are confirmed by a majority of the replicas. Reads can raise NoMajorityAgrees.
 
-    Use it if a wrong read would do lasting harm. For example, a missing policy would delete the change log.
+    Use it where a wrong read would do lasting harm. For example, if a damaged replica omitted a policy, the coordinator
+    would delete the change log.
     """
 
     def __init__(self, client: DaemonClient, document_class: DocumentClass[Value]) -> None:
@@ -242,7 +264,7 @@ class ConfirmedDocumentStore(DocumentStore[Value]):
         self._admin = client.admin
 
     async def _read_records(self) -> list[RawRecord]:
-        # The client sends its scans to the nodes in turn.
+        # The client distributes scans round-robin, so a retry reads from another node.
         for _ in range(MAX_COMPARISONS):
             scanned_records = await super()._read_records()
             digest = compute_sequence_digest(record.body for record in scanned_records)
@@ -252,7 +274,7 @@ class ConfirmedDocumentStore(DocumentStore[Value]):
 
 
 async def retry_on_conflict(read_and_write: Callable[[], Awaitable[Value]]) -> Value:
-    """Repeat a change if another writer has created, changed or removed its document. The last conflict is raised."""
+    """Run a read-modify-write operation, retrying it on write conflicts. Raise the conflict if all retries fail."""
     for _ in range(_CONFLICT_RETRIES):
         with contextlib.suppress(DuplicateKey, StaleVersion, UnknownRecord):
             return await read_and_write()
@@ -274,6 +296,7 @@ async def _ensure_class(client: AsyncClient, name: str, *, key: str) -> None:
     try:
         await client.raw.alter_schema(SYSTEM, build_document_class_changes(name, key))
     except InvalidSchemaChange:
+        # Another coordinator may have created the class first.
         database = await client.raw.get_definition(SYSTEM)
         if not any(existing.name == name for existing in database.classes):
             raise

@@ -1,11 +1,11 @@
-"""The documents of jobs. Each has the message `Job`, and each kind of job has its own class and history."""
+"""Stores jobs in the system database, as serialized `Job` messages. Each kind of job has its own class and history."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -16,18 +16,18 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVE
 from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, StoredDocument
 from quiesce_core.server.shares import interleave_by_owner
 
-# How many ended jobs are kept.
+# How many finished jobs of each kind are kept in the history.
 MAX_ENDED_JOBS = {JOB_KIND_BACKUP: 1_000, JOB_KIND_RECOVERY: 100, JOB_KIND_DRILL: 200}
 JOB_CLASS_NAMES = {JOB_KIND_BACKUP: "Job", JOB_KIND_RECOVERY: "Recovery", JOB_KIND_DRILL: "Drill"}
 
 
 def is_running(job: Job) -> bool:
-    """Return whether a job has not ended."""
+    """Return whether a job is still running."""
     return job.state == JOB_STATE_RUNNING
 
 
 def decode_job(document: Mapping[str, Any]) -> Job:
-    """Return the job in a document. Raises KeyError or ValueError."""
+    """Decode the job that is stored in a document. Raises KeyError or ValueError."""
     try:
         return Job.FromString(base64.b64decode(document["message"]))
     except DecodeError as error:
@@ -39,27 +39,32 @@ def _encode_job(job: Job) -> dict[str, Any]:
 
 
 def define_job_class(kind: JobKind.ValueType) -> DocumentClass[Job]:
-    """Return the class of the documents of one kind of job."""
+    """Return the document class for one kind of job."""
     return DocumentClass(JOB_CLASS_NAMES[kind], "id", _encode_job, decode_job)
 
 
 def sort_newest_first(entries: Sequence[StoredDocument[Job]]) -> list[StoredDocument[Job]]:
-    """Return jobs by their start time, descending."""
+    """Return the jobs sorted by start time, newest first."""
     return sorted(entries, key=lambda entry: (entry.value.started_ms, entry.value.id), reverse=True)
 
 
+class _CachedJob(NamedTuple):
+    body_hash: int
+    job: Job
+
+
 class JobStore(DocumentStore[Job]):
-    """Reads and writes the jobs of one kind. Readers share the messages, and must copy one before they change it."""
+    """Reads and writes the jobs of one kind. The returned messages are shared, so copy a job before modifying it."""
 
     def __init__(self, client: AsyncClient, kind: JobKind.ValueType) -> None:
         super().__init__(client, define_job_class(kind))
         self.kind = kind
-        # Each job with the hash of its record, so that the regular reads of an idle coordinator decode nothing.
-        # A version would not do, because it repeats in a cluster that was set back.
-        self._decoded: dict[RID, tuple[int, Job]] = {}
+        # Caches decoded jobs, so that the periodic reads of an idle coordinator are cheap. Entries are validated by a
+        # hash of the record, because a rolled-back cluster reuses record versions.
+        self._decoded: dict[RID, _CachedJob] = {}
 
     async def load_all(self) -> list[StoredDocument[Job]]:
-        """Return all jobs, in no order, and evict removed jobs from the cache."""
+        """Return all jobs, in no particular order, and evict removed jobs from the cache."""
         entries = await super().load_all()
         for rid in self._decoded.keys() - {entry.rid for entry in entries}:
             del self._decoded[rid]
@@ -70,20 +75,24 @@ class JobStore(DocumentStore[Job]):
         return sort_newest_first(await self.load_all())
 
     def find_prune_horizon_ms(self, entries: Sequence[StoredDocument[Job]]) -> int:
-        """Return the start time after which `prune` has removed no backup. `entries` must be sorted newest first."""
+        """Return the time since which no backup job was pruned, or 0. `entries` must be sorted newest first."""
         ended = [entry.value for entry in entries if not is_running(entry.value)]
         limit = MAX_ENDED_JOBS[self.kind]
         return ended[limit - 1].started_ms if len(ended) >= limit else 0
 
     async def prune(self, entries: Sequence[StoredDocument[Job]]) -> None:
-        """Remove the ended jobs beyond the limit: the oldest of the user with the most. `entries` are newest first."""
+        """Delete finished jobs beyond the history limit. `entries` must be sorted newest first.
+
+        For fairness, the oldest jobs of the user with the most jobs are deleted first.
+        """
         ended = [entry for entry in entries if not is_running(entry.value)]
-        for entry in interleave_by_owner(ended, lambda entry: entry.value.user)[MAX_ENDED_JOBS[self.kind] :]:
+        ranked = interleave_by_owner(ended, lambda entry: entry.value.user)
+        for entry in ranked[MAX_ENDED_JOBS[self.kind] :]:
             with contextlib.suppress(StaleVersion, UnknownRecord):
                 await self.remove(entry)
 
     def _decode_record(self, record: RawRecord) -> Job:
         body_hash = hash(record.body)
-        if record.rid not in self._decoded or self._decoded[record.rid][0] != body_hash:
-            self._decoded[record.rid] = body_hash, super()._decode_record(record)
-        return self._decoded[record.rid][1]
+        if record.rid not in self._decoded or self._decoded[record.rid].body_hash != body_hash:
+            self._decoded[record.rid] = _CachedJob(body_hash, super()._decode_record(record))
+        return self._decoded[record.rid].job

@@ -1,8 +1,10 @@
-"""Decides which of several coordinators is the leader: the one that holds the lease `jobs` in the system database.
+"""Leader election among coordinators. The leader is the coordinator that holds the `jobs` lease in the system database.
 
-Clocks of different machines are never compared. The leader renews the lease regularly. Another coordinator takes the
-lease after it has seen no renewal for the full lease time. The leader counts that time from before its write, so the
-lease ends for the leader first.
+This lease is unrelated to Raft leadership, and to the lease that drains a replica for a backup.
+
+The leader renews the lease periodically, and another coordinator takes over once it has seen no renewal for a full
+TTL. Clocks of different machines are never compared. The leader measures the TTL from before it sent the renewal, so
+it always considers the lease expired before any other coordinator does.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ log = structlog.get_logger("leadership")
 
 Value = TypeVar("Value")
 TTL_MS = 10_000
-# Pause while the cluster does not answer or another coordinator is the leader.
+# How often to poll the lease while the cluster is unavailable or another coordinator is the leader.
 _POLL_INTERVAL_S = 1.0
 LEASE_NAME = "jobs"
 
@@ -34,7 +36,7 @@ LEASE_NAME = "jobs"
 class LeaderLease:
     """The lease document.
 
-    `holder` is empty if the lease is free. `term` grows with each holder, `beats` with each renewal.
+    `holder` is empty if the lease is free. `term` is incremented on each acquisition, and `beats` on each renewal.
     """
 
     name: str
@@ -50,7 +52,7 @@ LEASES: DocumentClass[LeaderLease] = DocumentClass(
 
 
 class LeaseWatch:
-    """What a waiting coordinator has seen of the lease. Times are milliseconds of its own monotonic clock."""
+    """Detects when another coordinator's lease expires. Times are milliseconds on the local monotonic clock."""
 
     def __init__(self, holder: str, ttl_ms: int) -> None:
         self._holder = holder
@@ -59,8 +61,9 @@ class LeaseWatch:
         self._last_renewal_ms = 0
 
     def can_acquire(self, lease: LeaderLease, now_ms: int) -> bool:
-        """Record the lease as it is now. Return whether it is free, has expired, or belongs to this coordinator."""
-        # The same name is this coordinator before its restart, because two processes cannot listen on one address.
+        """Observe the current lease, and return whether it is free, has expired, or belongs to this coordinator."""
+        # A holder with our name must be this coordinator before a restart, because two processes cannot listen on the
+        # same address.
         if lease.holder in ("", self._holder):
             return True
         if (lease.term, lease.beats) != self._last_renewal:
@@ -70,12 +73,12 @@ class LeaseWatch:
 
 
 class Leadership:
-    """Decides whether this coordinator is the leader.
+    """Acquires and renews the leader lease, and fences the writes that only the leader may make.
 
     Args:
-        client: the cluster.
+        client: connects to the cluster that stores the lease.
         holder: the unique name of this coordinator. It stays the same after a restart.
-        address: the address for clients.
+        address: the address at which clients reach this coordinator.
         clock_ms: returns monotonic milliseconds.
     """
 
@@ -88,26 +91,35 @@ class Leadership:
         clock_ms: Callable[[], int],
         ttl_ms: int = TTL_MS,
     ) -> None:
+        """Set up leader election for the coordinator named `holder`, which starts as a follower.
+
+        The leader is the coordinator that holds the lease: a document in the cluster that must be renewed within
+        `ttl_ms`. `clock_ms` must be monotonic.
+        """
         self._store = DocumentStore(client, LEASES)
         self._holder = holder
         self._address = address
         self._clock_ms = clock_ms
         self._ttl_ms = ttl_ms
+        # Decides when another coordinator's lease has expired.
         self._watch = LeaseWatch(holder, ttl_ms)
+        # Our lease document. None if we do not hold the lease, or if its version is unknown and must be read again.
         self._entry: StoredDocument[LeaderLease] | None = None
         self._expires_ms = 0
-        # Serialises renewals and other writes under the lease, because each of them changes its version.
+        # Serializes renewals and fenced writes, because each of them changes the version of the lease.
         self._write_lock = asyncio.Lock()
+        # The lease as last seen, regardless of its holder.
         self._leader: LeaderLease | None = None
+        # Other tasks wait on these events for this coordinator to gain or lose the leadership.
         self.gained = asyncio.Event()
         self.lost = asyncio.Event()
         self.lost.set()
-        # Why the last request to the cluster failed; None if it succeeded.
+        # The error of the last request to the cluster, or None if it succeeded.
         self.error: QuiesceError | None = None
 
     @property
     def is_leader(self) -> bool:
-        """Whether this coordinator is the leader, by its own clock. After a long suspension it no longer is."""
+        """Whether this coordinator's lease is still valid by its own clock. A long suspension makes this false."""
         return self._clock_ms() < self._expires_ms
 
     def check_is_leader(self) -> None:
@@ -115,7 +127,7 @@ class Leadership:
 
         Raises:
             CoordinatorNotLeader: another coordinator is the leader, or there is none yet.
-            WrongCluster: another cluster answers at the addresses, so this coordinator cannot lead.
+            WrongCluster: a different cluster is running at the configured addresses, so this coordinator cannot lead.
         """
         if isinstance(self.error, WrongCluster) and not self.is_leader:
             raise self.error
@@ -124,12 +136,12 @@ class Leadership:
 
     @property
     def is_follower(self) -> bool:
-        """Whether another coordinator is the leader, as far as this one knows."""
+        """Whether another coordinator held the lease when it was last read."""
         return not self.is_leader and self._leader is not None and self._leader.holder not in ("", self._holder)
 
     @property
     def other_leader(self) -> LeaderLease | None:
-        """The lease as this coordinator has last seen it, if another coordinator holds it. That one may be dead."""
+        """The last seen lease if another coordinator holds it, otherwise None. The holder may have died since."""
         return self._leader if self.is_follower else None
 
     def has_successor(self, leader: LeaderLease) -> bool:
@@ -137,7 +149,7 @@ class Leadership:
         return self._leader is not None and self._leader.term > leader.term and self._leader.address != leader.address
 
     def build_not_leading_error(self) -> CoordinatorNotLeader:
-        """Return the error that names the leader, if it is known."""
+        """Return a CoordinatorNotLeader error that includes the leader's address, if known."""
         leader = self.other_leader
         return CoordinatorNotLeader(address=self._address, leader_address=leader.address if leader else None)
 
@@ -173,6 +185,12 @@ class Leadership:
     async def _write_fenced(
         self, write: Callable[[JointUpdate[LeaderLease]], Awaitable[StoredDocument[Value]]]
     ) -> StoredDocument[Value]:
+        """Call `write` with a lease renewal, which it must commit in the same transaction as its own document.
+
+        The renewal acts as a fence: if another coordinator has taken the lease, its version has changed, and the whole
+        transaction fails with CoordinatorNotLeader. Whenever the lease version becomes uncertain, the cached lease
+        document in `_entry` is dropped, so that it is read again before the next write.
+        """
         async with self._write_lock:
             self.check_is_leader()
             if self._entry is None:
@@ -181,11 +199,12 @@ class Leadership:
             requested_ms = self._clock_ms()
             if entry is None:
                 raise self.build_not_leading_error()
+
             renewed_lease = replace(entry.value, beats=entry.value.beats + 1)
             try:
-                written = await write((self._store, entry, renewed_lease))
+                written = await write(JointUpdate(self._store, entry, renewed_lease))
             except (StaleVersion, UnknownRecord):
-                # Only the lease tells which of the two documents has changed.
+                # Either the lease or the caller's document had a conflict. Read the lease again to find out which.
                 self._entry = None
                 await self._try_acquire()
                 if self._entry is None:
@@ -193,20 +212,22 @@ class Leadership:
                 self.check_is_leader()
                 raise
             except DuplicateKey:
+                # Nothing was written, so the cached lease is still current.
                 raise
             except (QuiesceError, asyncio.CancelledError):
-                # It is unknown whether the lease was renewed. `_try_acquire` reads it again.
+                # The renewal may or may not have been applied.
                 self._entry = None
                 raise
+
             if entry.value is not renewed_lease:
-                # The answer was lost, so the new version of the lease is unknown.
+                # The write was applied, but its response was lost, so the new lease version is unknown.
                 self._entry = None
             self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
             return written
 
     async def release(self, timeout_s: float) -> None:
-        """Release the lease, so that another coordinator can lead at once. After `timeout_s`, leave it to expire."""
-        with warn_on_error("the leadership is not released, so it must expire", QuiesceError, TimeoutError):
+        """Release the lease, so that another coordinator can take over immediately. Give up after `timeout_s`."""
+        with warn_on_error("could not release the leader lease; leaving it to expire", QuiesceError, TimeoutError):
             async with asyncio.timeout(timeout_s), self._write_lock:
                 entry = self._entry
                 was_leader = self.is_leader
@@ -215,9 +236,13 @@ class Leadership:
                     await self._store.compare_and_set(entry, replace(entry.value, holder=""))
 
     async def _maintain_lease(self) -> None:
+        """Renew the lease or try to acquire it, once. A failure is recorded in `error` instead of being raised."""
         try:
             async with asyncio.timeout(self._ttl_ms / 1000), self._write_lock:
-                await (self._renew_lease() if self._entry is not None else self._try_acquire())
+                if self._entry is None:
+                    await self._try_acquire()
+                else:
+                    await self._renew_lease()
             self.error = None
         except (StaleVersion, UnknownRecord):
             # Another coordinator has taken the lease.
@@ -226,27 +251,30 @@ class Leadership:
             self._entry = None
             if isinstance(error, QuiesceError):
                 if self.error is None or self.error.kind is not error.kind:
-                    log.warning("the coordinator's lease cannot be read or renewed", error=error.message())
+                    log.warning("could not read or renew the coordinator's leader lease", error=error.message())
                 self.error = error
+        # Update `gained` and `lost`, because the lease may have expired in the meantime.
         self._set_expiry(expires_ms=self._expires_ms)
 
     async def _try_acquire(self) -> None:
+        """Read the lease, and become the leader if it does not exist yet, is free, has expired, or is already ours."""
         entry = next((stored for stored in await self._store.load_all() if stored.value.name == LEASE_NAME), None)
         requested_ms = self._clock_ms()
         if entry is None:
             await self._store.ensure_class()
+            first_lease = LeaderLease(LEASE_NAME, self._holder, self._address, term=1, beats=0)
             with contextlib.suppress(DuplicateKey):
-                self._become_leader(
-                    await self._store.create(LeaderLease(LEASE_NAME, self._holder, self._address, 1, 0)), requested_ms
-                )
+                self._become_leader(await self._store.create(first_lease), requested_ms)
             return
+
         self._leader = entry.value
         if self._watch.can_acquire(entry.value, requested_ms):
-            own_lease = LeaderLease(LEASE_NAME, self._holder, self._address, entry.value.term + 1, 0)
-            # After a lost answer this coordinator may still be the leader. Then it keeps its term.
-            await self._store.compare_and_set(
-                entry, replace(entry.value, beats=entry.value.beats + 1) if self.is_leader else own_lease
-            )
+            if self.is_leader:
+                # We only lost a response and never stopped leading, so keep the term.
+                own_lease = replace(entry.value, beats=entry.value.beats + 1)
+            else:
+                own_lease = LeaderLease(LEASE_NAME, self._holder, self._address, term=entry.value.term + 1, beats=0)
+            await self._store.compare_and_set(entry, own_lease)
             self._become_leader(entry, requested_ms)
 
     async def _renew_lease(self) -> None:
@@ -277,6 +305,7 @@ class Leadership:
             self.lost.set()
 
     def _compute_pause_s(self) -> float:
+        """Return the delay until the next poll or renewal: at least five polls, or four renewals, per TTL."""
         if self._entry is None:
             return min(_POLL_INTERVAL_S, self._ttl_ms / 5000)
         return self._ttl_ms / 4000
@@ -286,9 +315,9 @@ async def run_while_leading(
     leadership: Leadership,
     leader_loops: Sequence[Callable[[], Coroutine[Any, Any, None]]],
 ) -> None:
-    """Run `leader_loops` while this coordinator is the leader. Afterwards, cancel them.
+    """Start `leader_loops` whenever this coordinator becomes the leader, and cancel them when it loses the lease.
 
-    The tasks end only by cancellation. Their errors are raised here, because an unexpected error must end the daemon.
+    The loops must run until cancelled. Their errors propagate, because an unexpected error must stop the daemon.
     """
     while True:
         await leadership.gained.wait()
@@ -299,7 +328,7 @@ async def run_while_leading(
             for task in done:
                 task.result()
             if done != {lost}:
-                raise AssertionError("a loop of the leading coordinator has returned")
+                raise AssertionError("a leader loop returned unexpectedly")
         finally:
             for task in tasks:
                 task.cancel()

@@ -1,4 +1,6 @@
-"""What a primary stores about its standbys. Snapshots do not contain it, so a promoted standby expects none.
+"""The primary's roster of standbys: how many are expected, and what each one last reported.
+
+Snapshots do not include the roster, so a promoted standby does not expect any standbys of its own.
 
 All times are Unix milliseconds on the clocks of the primary's site, so clock skew between the sites does not matter.
 """
@@ -14,14 +16,16 @@ from quiesce.client import AsyncClient
 from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class, retry_on_conflict
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS, StandbyReport
 
-# A standby reports at this interval, and the primary reads at this interval.
+# How often a standby writes its report, and how often the primary reads the reports.
 REPORT_INTERVAL_MS = 15_000
-# This leaves time for a takeover by another coordinator.
+# A report is overdue after this long. The margin allows for a coordinator takeover.
 MAX_SILENCE_MS = 60_000
+# Former standbys stay in the roster too, because their last reports would otherwise look new.
+_MAX_KNOWN_STANDBYS = 8 * MAX_STANDBYS
 
 
 class KnownStandby(msgspec.Struct, frozen=True):
-    """The last report of a standby, and what the primary has concluded from it."""
+    """A standby's last report, and the times that the primary derived from it."""
 
     report: StandbyReport
     repository: str
@@ -29,11 +33,11 @@ class KnownStandby(msgspec.Struct, frozen=True):
     seen_ms: int
     # The standby has all writes before this time.
     complete_ms: int
-    # The report did not exist yet at this time. 0: not known.
+    # A lower bound for the time at which the report was written, or 0 if unknown.
     written_after_ms: int = 0
 
     def is_silent(self, now_ms: int) -> bool:
-        """Return whether its next report is overdue. A clock that was set back must not postpone the alarm."""
+        """Return whether the next report is overdue. A clock that jumps backwards must not postpone the alarm."""
         return abs(now_ms - self.seen_ms) > MAX_SILENCE_MS
 
 
@@ -41,17 +45,17 @@ class StandbyRoster(msgspec.Struct, frozen=True):
     """The number of standbys that an operator has declared, and the standbys that have reported."""
 
     expected: int = 0
-    # When that number last rose. 0: no standby was ever declared.
+    # When `expected` was last increased, or 0 if no standby was ever declared.
     since_ms: int = 0
     # The most recently seen first.
     known: tuple[KnownStandby, ...] = ()
 
     def with_expected(self, count: int, now_ms: int) -> StandbyRoster:
-        """Return the roster with another number of expected standbys."""
+        """Return a copy of the roster that expects `count` standbys."""
         return replace(self, expected=count, since_ms=now_ms if count > self.expected else self.since_ms)
 
     def with_reports(self, standbys: Iterable[KnownStandby]) -> StandbyRoster:
-        """Return the roster with those reports that differ from the known ones. Only a change is a sign of life."""
+        """Return the roster with new reports. Unchanged reports are ignored, because they do not prove liveness."""
         by_id = {standby.report.cluster_id: standby for standby in self.known}
         changed = []
         for standby in standbys:
@@ -59,11 +63,10 @@ class StandbyRoster(msgspec.Struct, frozen=True):
             if previous is None or previous.report != standby.report:
                 by_id.pop(standby.report.cluster_id, None)
                 changed.append(standby)
-        # Former standbys are remembered too, because their last reports would otherwise look new.
-        return replace(self, known=(*changed, *by_id.values())[: 8 * MAX_STANDBYS])
+        return replace(self, known=(*changed, *by_id.values())[:_MAX_KNOWN_STANDBYS])
 
     def list_current(self, now_ms: int) -> list[KnownStandby]:
-        """Return the standbys that report, and the silent ones that no other standby has replaced."""
+        """Return the standbys that are reporting, plus the most recently seen silent ones up to the expected count."""
         if not self.expected:
             return []
         reporting = [standby for standby in self.known if not standby.is_silent(now_ms)]
@@ -73,7 +76,7 @@ class StandbyRoster(msgspec.Struct, frozen=True):
 
 
 class StandbyRosterStore(DocumentStore[StandbyRoster]):
-    """Reads and writes the one document about the standbys."""
+    """Reads and writes the roster, which is stored as a single document."""
 
     def __init__(self, client: AsyncClient) -> None:
         super().__init__(client, define_json_class("Standbys", StandbyRoster, get_key=lambda _: "roster"))
@@ -83,7 +86,7 @@ class StandbyRosterStore(DocumentStore[StandbyRoster]):
         return await self.load_single() or StandbyRoster()
 
     async def update_roster(self, change: Callable[[StandbyRoster], StandbyRoster]) -> None:
-        """Apply a change, and apply it again if another writer was faster."""
+        """Apply `change` to the stored roster, retrying if the roster is modified concurrently."""
 
         async def update() -> None:
             entry = next(iter(await self.load_all()), None)

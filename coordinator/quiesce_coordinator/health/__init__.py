@@ -1,5 +1,7 @@
-"""The one model of health. `quiesce status`, the doctor, the page, the webhook and the metrics show its conditions.
+"""Health monitoring. `quiesce status`, the doctor, the status page, the webhook and the metrics all depend on it.
 
-`rules.find_conditions` turns a `state.HealthState` into conditions. `monitor.HealthMonitor` collects that state in each
-coordinator, and `report.fetch_health` asks the coordinators. No other code may decide that something is wrong.
+In each coordinator, `monitor.HealthMonitor` collects a `state.HealthState`. `rules.find_conditions` turns that state
+into conditions, which are problems that need an operator. Commands get them with `report.fetch_health`.
+
+No other code may decide that something is wrong, so that all views report the same conditions (P19).
 """

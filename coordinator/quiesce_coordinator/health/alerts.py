@@ -1,4 +1,8 @@
-"""Decides which conditions a coordinator must report to the webhook now. Pure. See docs/decisions/0103."""
+"""Decides when a coordinator sends a condition to the webhook. See docs/decisions/0103.
+
+An alert is a condition that was sent. It is "firing" until a second notification marks it as resolved. This module
+debounces conditions and suppresses duplicates between coordinators. `webhook.py` does all I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,15 @@ from typing import NamedTuple
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
 
-# A condition is reported after it has lasted this long, so that a restart or an election wakes no operator.
+# A condition must last this long before it fires, so that a restart or an election does not wake an operator.
 HOLD_MS = 30_000
-# These kinds have waited already, and one of them has a deadline.
+# These kinds fire immediately, because they already include a delay, and `snapshot-too-old` has a delivery deadline.
 _IMMEDIATE_KINDS = (ConditionKind.SNAPSHOT_TOO_OLD, ConditionKind.BACKUP_FAILED, ConditionKind.DRILL_FAILED)
-# A condition has ended after it was absent this long. So one that comes and goes is reported, and only once.
+# A condition must be absent this long to be resolved, so that a flapping condition fires exactly once.
 RESOLVE_MS = 15_000
 REPEAT_MS = DAY_MS
 
+# The kind and the subject of a condition.
 ConditionKey = tuple[str, str]
 
 
@@ -35,10 +40,10 @@ def read_clocks() -> ClockReading:
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """A condition as it is reported. Times are Unix milliseconds."""
+    """A condition as it is sent to the webhook. Times are Unix milliseconds."""
 
     condition: Condition
-    # A receiver finds the alert that has ended by its labels. So they stay, even if the cluster gets a new id.
+    # Receivers match a resolved alert by its labels, so the labels must not change, even if the cluster id does.
     labels: dict[str, str]
     started_ms: int
     sent_ms: int
@@ -47,14 +52,14 @@ class Alert:
 
 @dataclass(slots=True)
 class _Sighting:
-    """When a condition was seen first and last with one severity, in monotonic milliseconds."""
+    """When a condition was first and last seen with a given severity, in monotonic milliseconds."""
 
     first_ms: int
     last_ms: int
 
 
 class AlertTracker:
-    """What one coordinator has seen and reported. `coordinator` is its name."""
+    """Tracks the conditions that one coordinator saw and the alerts that it sent. `coordinator` is its name."""
 
     def __init__(self, coordinator: str) -> None:
         self._coordinator = coordinator
@@ -63,16 +68,16 @@ class AlertTracker:
 
     @property
     def firing_alerts(self) -> tuple[Alert, ...]:
-        """The alerts whose end this coordinator must report."""
+        """The alerts that this coordinator is responsible for resolving."""
         return tuple(self._firing.values())
 
     def adopt_alerts(self, alerts: Iterable[Alert]) -> None:
-        """Take over the alerts of a coordinator that has ended."""
+        """Take over the firing alerts of a coordinator that has stopped."""
         for alert in alerts:
             self._firing.setdefault(alert.condition.key, alert)
 
     def mark_sent(self, alerts: Iterable[Alert]) -> None:
-        """Record that the receiver has accepted these results of `find_due_alerts`."""
+        """Record that the receiver accepted these alerts, which `find_due_alerts` returned."""
         for alert in alerts:
             if alert.is_resolved:
                 del self._firing[alert.condition.key]
@@ -88,14 +93,19 @@ class AlertTracker:
         peer_alerts: Iterable[Alert] = (),
         delay_ms: int = 0,
     ) -> list[Alert]:
-        """Record the current conditions. Return the alerts that begin, change their severity, repeat, or end.
+        """Record the current conditions, and return the alerts that must be sent now.
+
+        An alert is due when a new condition has lasted for the hold time, when its severity changes, once a day as
+        a reminder, and when it is resolved. Call `mark_sent` after delivering the alerts.
+
+        Each coordinator reports its own inability to read the cluster (`BLINDING_KINDS`), even if a peer already has.
 
         Args:
-            conditions: all conditions that this coordinator sees now.
-            now: the time.
-            cluster_id: for the labels. Empty: unknown.
-            peer_alerts: what other coordinators have reported. It is not reported again.
-            delay_ms: the time that another coordinator gets to report a condition first.
+            conditions: all conditions that this coordinator currently sees.
+            now: the current time.
+            cluster_id: goes into the labels. Empty if unknown.
+            peer_alerts: the alerts that other coordinators have sent, which are not sent again.
+            delay_ms: extra hold time for new alerts, which lets another coordinator send them first.
         """
         self._record_sightings(conditions, now.mono_ms)
         peer_severities = {alert.condition.key: alert.condition.severity for alert in peer_alerts}
@@ -103,23 +113,28 @@ class AlertTracker:
         for condition in conditions:
             sighting = self._sightings[condition.key, condition.severity]
             alert = self._firing.get(condition.key)
-            is_covered = peer_severities.get(condition.key) in (condition.severity, Severity.ERROR)
-            if alert is None and is_covered and condition.kind not in BLINDING_KINDS:
-                # The peer may see the end first. That must not start the alert here.
+            is_sent_by_peer = peer_severities.get(condition.key) in (condition.severity, Severity.ERROR)
+            if alert is None and is_sent_by_peer and condition.kind not in BLINDING_KINDS:
+                # Restart the hold time. Otherwise the alert would fire here if the peer resolved it a moment earlier.
                 sighting.first_ms = now.mono_ms
                 continue
-            hold_ms = (0 if condition.kind in _IMMEDIATE_KINDS else HOLD_MS) + (delay_ms if alert is None else 0)
+
+            hold_ms = 0 if condition.kind in _IMMEDIATE_KINDS else HOLD_MS
+            if alert is None:
+                hold_ms += delay_ms
             if now.mono_ms - sighting.first_ms < hold_ms:
                 continue
+
             if alert is None:
                 labels = self._build_labels(condition, cluster_id)
-                due_alerts.append(Alert(condition, labels, condition.since_ms or now.unix_ms, now.unix_ms))
+                started_ms = condition.since_ms or now.unix_ms
+                due_alerts.append(Alert(condition, labels, started_ms=started_ms, sent_ms=now.unix_ms))
             elif self._has_severity_changed(alert, condition) or abs(now.unix_ms - alert.sent_ms) >= REPEAT_MS:
                 due_alerts.append(replace(alert, condition=condition, sent_ms=now.unix_ms))
         return due_alerts + self._find_resolved_alerts(now.unix_ms)
 
     def find_alerts_ended_by_stop(self, now_ms: int) -> list[Alert]:
-        """Return the alerts that end with this process, because it is the process that expects another cluster."""
+        """Return the alerts that a shutdown resolves. `wrong-cluster` lasts only as long as this process."""
         if (ConditionKind.WRONG_CLUSTER, "") not in self._firing:
             return []
         return [
@@ -130,7 +145,8 @@ class AlertTracker:
 
     def _record_sightings(self, conditions: Sequence[Condition], now_ms: int) -> None:
         for condition in conditions:
-            self._sightings.setdefault((condition.key, condition.severity), _Sighting(now_ms, now_ms)).last_ms = now_ms
+            sighting = self._sightings.setdefault((condition.key, condition.severity), _Sighting(now_ms, now_ms))
+            sighting.last_ms = now_ms
         self._sightings = {
             key: sighting for key, sighting in self._sightings.items() if now_ms - sighting.last_ms < RESOLVE_MS
         }
@@ -143,9 +159,9 @@ class AlertTracker:
     def _find_resolved_alerts(self, now_ms: int) -> list[Alert]:
         present_keys = {key for key, _ in self._sightings}
         if any(kind in BLINDING_KINDS for kind, _ in present_keys):
-            # A condition may be absent only because it cannot be determined.
+            # The state is unknown, so the absence of a condition does not mean that it is resolved.
             return []
-        # The same is true for the disk and the certificate of a node that is down.
+        # Likewise, keep the disk and certificate alerts of a node while that node is down.
         return [
             replace(alert, is_resolved=True, sent_ms=now_ms)
             for key, alert in self._firing.items()
@@ -159,5 +175,7 @@ class AlertTracker:
             "kind": str(condition.kind),
             "subject": condition.subject,
         }
-        # If one coordinator reaches the cluster again, the alert of the other one must not end.
-        return labels | {"coordinator": self._coordinator} if condition.kind in BLINDING_KINDS else labels
+        if condition.kind in BLINDING_KINDS:
+            # One coordinator reaching the cluster again must not resolve another coordinator's alert.
+            labels["coordinator"] = self._coordinator
+        return labels

@@ -1,4 +1,4 @@
-"""A condition: something about a cluster or its backups that needs an operator."""
+"""Defines conditions: problems with a cluster or its backups that need an operator's attention."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from enum import StrEnum
 
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, CONDITION_SEVERITY_WARNING, HealthCondition
 
-# An error of a server may be long, and an answer has hundreds of conditions.
+# Details are truncated, because server errors can be long and a report can contain hundreds of conditions.
 _MAX_DETAIL_CHARACTERS = 1_000
 
 
 class Severity(StrEnum):
-    """How urgent a condition is. No condition is OK: the doctor uses this for checks that find nothing."""
+    """How urgent a condition is. Conditions never have the severity OK, which the doctor uses for passed checks."""
 
     OK = "ok"
-    # It will become an error, or it costs safety or speed.
+    # The problem will become an error, or it reduces safety or performance.
     WARNING = "warning"
     # Something does not work, or backups cannot be relied on.
     ERROR = "error"
 
 
 class Topic(StrEnum):
-    """What a kind of condition is about. The doctor has a line for each topic."""
+    """A group of related condition kinds. The doctor prints one line per topic."""
 
     MEMBERS = "members"
     CLOCKS = "clocks"
@@ -36,159 +36,167 @@ class Topic(StrEnum):
 
 
 class ConditionKind(StrEnum):
-    """The kinds of conditions. Alerts contain their values, so a value never changes.
+    """The kinds of conditions. Never change a value, because the values appear in alerts.
 
-    `make generate` writes docs/reference/conditions.md from the comments. Each must name the page with the remedy.
+    `make generate` builds docs/reference/conditions.md from the comments. Each must link to the page with the remedy.
     """
 
-    # No node answers, the nodes refuse the caller, or they wait for a restore. Severity: error. See
+    # The nodes are unreachable, reject the caller's credentials, or are waiting for a restore. Severity: error. See
     # docs/runbooks/site-lost.md.
     CLUSTER_UNREACHABLE = "cluster-unreachable", Topic.MEMBERS
-    # The cluster has no quorum, and accepts no writes. Severity: error. See docs/runbooks/majority-lost.md.
+    # The cluster has lost its quorum and cannot accept writes. Severity: error. See docs/runbooks/majority-lost.md.
     NO_LEADER = "no-leader", Topic.MEMBERS
-    # A node does not answer the coordinator within 5 s, or not the leader. Or it has lost its data, and waits for
-    # `quiesce nodes replace`. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
+    # A node did not respond to the coordinator within 5 s, or is not responding to the leader. This is also reported
+    # for a node that lost its data and is waiting for `quiesce nodes replace`. Severity: error. Subject: node. See
+    # docs/runbooks/node-lost.md.
     NODE_DOWN = "node-down", Topic.MEMBERS
-    # An operator has drained the node, a backup has drained it for 6 hours, or it has been catching up for a minute.
-    # Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.
+    # The node is not serving clients: an operator drained it, a backup has kept it drained for 6 hours, or it has been
+    # catching up for over a minute. Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
-    # The node has other records than the majority, or the replicas differ without a majority. Severity: error.
-    # Subject: node. See docs/runbooks/node-damaged.md.
+    # The node's data differs from the majority of replicas, or the replicas disagree and there is no majority.
+    # Severity: error. Subject: node. See docs/runbooks/node-damaged.md.
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
-    # The node's store is damaged, and its repair has not finished. Severity: error. Subject: node. See
+    # The node's store is damaged and has not been repaired yet. Severity: error. Subject: node. See
     # docs/runbooks/node-damaged.md.
     NODE_DAMAGED = "node-damaged", Topic.MEMBERS
-    # The node has repaired its store or its Raft log in the last 24 hours. Severity: warning. Subject: node. See
+    # The node repaired its store or its Raft log within the last 24 hours. Severity: warning. Subject: node. See
     # docs/runbooks/node-damaged.md.
     NODE_REPAIRED = "node-repaired", Topic.MEMBERS
-    # The leader slows writes until this node has the store. Severity: warning; error if it does not end. Subject: node.
-    # See docs/guide/membership.md#slow-state-transfers.
+    # The leader is throttling writes until a state transfer to this node finishes. Severity: warning; error if the
+    # transfer cannot finish. Subject: node. See docs/guide/membership.md#slow-state-transfers.
     STATE_TRANSFER_SLOW = "state-transfer-slow", Topic.MEMBERS
     # A clock differs from the others by more than a second. Synchronize it with NTP. Severity: warning; error above 5
-    # minutes. Subject: node, or address of a coordinator. See docs/guide/production.md#clocks.
+    # minutes. Subject: node or coordinator address. See docs/guide/production.md#clocks.
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
-    # Most clocks were ahead, so changes get a time that is more than 10 s ahead. Until the clocks catch up, restore by
-    # log position or with `--before`. Severity: warning. See docs/guide/production.md#clocks.
+    # New changes get timestamps more than 10 s in the future, because most node clocks were previously ahead. Until
+    # the clocks catch up, restore by log position or with `--before`. Severity: warning. See
+    # docs/guide/production.md#clocks.
     CHANGE_TIME_AHEAD = "change-time-ahead", Topic.CLOCKS
-    # Daemons have different versions, or the level is held. Severity: warning. See docs/guide/upgrades.md.
+    # The daemons are running different versions, or an operator is holding back the cluster level. Severity: warning.
+    # See docs/guide/upgrades.md.
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS
-    # Less than twice the reserve is free. Severity: warning; error if it refuses writes. Subject: node. See
-    # docs/runbooks/disk-full.md.
+    # The node's free disk space is less than twice its reserve. Severity: warning; error once the node rejects writes.
+    # Subject: node. See docs/runbooks/disk-full.md.
     DISK_LOW = "disk-low", Topic.DISKS
-    # The disk is much slower than the disk of another node, or an fsync takes half a second. Severity: warning; error
+    # The node's disk is much slower than another node's, or an fsync takes half a second. Severity: warning; error
     # if the disk hangs. Subject: node. See docs/guide/production.md#slow-disk.
     DISK_SLOW = "disk-slow", Topic.DISKS
-    # Views or checkpoints keep dropped data on the disk, or any old tables on a full disk. Severity: warning. Subject:
-    # node. See docs/runbooks/disk-full.md.
+    # Open views or checkpoints prevent the node from freeing the space of dropped data. If the disk is full, this is
+    # reported for any old table files that they hold. Severity: warning. Subject: node. See
+    # docs/runbooks/disk-full.md.
     SPACE_HELD = "space-held", Topic.DISKS
-    # The node has not checked its whole store within `scrub_period`. Remove the obstacle that the status names, or
+    # The node did not finish scrubbing its store within `scrub_period`. Fix the cause that `quiesce status` shows, or
     # raise that setting. Severity: warning. Subject: node. See docs/guide/production.md#the-scrub.
     SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
-    # A certificate expires within 30 days. Severity: warning; error after the end. Subject: node, or address of a
-    # coordinator. See docs/guide/security.md#renew-the-certificates.
+    # A certificate expires within 30 days. Severity: warning; error once it has expired. Subject: node or coordinator
+    # address. See docs/guide/security.md#renew-the-certificates.
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
-    # An authority in the chain of a daemon's certificate expires within 30 days. Severity: warning; error after the
-    # end. See docs/guide/security.md#replace-the-certificate-authority.
+    # A certificate authority in a daemon's certificate chain expires within 30 days. Severity: warning; error once it
+    # has expired. See docs/guide/security.md#replace-the-certificate-authority.
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
-    # The SAS token with which a daemon uses Azure expires within 30 days. Severity: warning; error after the end.
-    # Subject: node, or address of a coordinator. See docs/guide/repositories.md#azure-blob-storage.
+    # A daemon's Azure SAS token expires within 30 days. Severity: warning; error once it has expired. Subject: node or
+    # coordinator address. See docs/guide/repositories.md#azure-blob-storage.
     SAS_TOKEN_EXPIRES = "sas-token-expires", Topic.CERTIFICATES
-    # No coordinator answers, or none can become the leader. Severity: error. See docs/guide/production.md#coordinators.
+    # No coordinator is reachable, or none can become the leader. Severity: error. See
+    # docs/guide/production.md#coordinators.
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
-    # A coordinator has been silent for 20 s, and only one is left. If you removed it on purpose, this ends after 7
-    # days. Severity: warning. Subject: address. See docs/guide/production.md#coordinators.
+    # A coordinator has been down for 20 s, and only one remains. If you removed the coordinator on purpose, the
+    # warning clears after 7 days. Severity: warning. Subject: address. See docs/guide/production.md#coordinators.
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
-    # Another cluster answers at the addresses of a coordinator, and was not restored or salvaged from its own. A
-    # restart of the coordinator accepts it. Severity: error. See docs/guide/restore.md.
+    # A coordinator found a different cluster at its configured node addresses, and that cluster was not restored or
+    # salvaged from the original. To accept the new cluster, restart the coordinator. Severity: error. See
+    # docs/guide/restore.md.
     WRONG_CLUSTER = "wrong-cluster", Topic.COORDINATOR
-    # The state of the backups cannot be read, for example without the role `monitor`. Severity: error. See
-    # docs/guide/security.md.
+    # The backup status cannot be read, for example because the user does not have the `monitor` role. Severity: error.
+    # See docs/guide/security.md.
     STATE_UNKNOWN = "state-unknown", Topic.COORDINATOR
     # No backup is scheduled. Severity: error. See docs/guide/backups.md.
     NO_POLICY = "no-policy", Topic.BACKUPS
-    # A heartbeat is configured for a policy that was deleted or never created. Or a coordinator cannot read a policy,
-    # for example without its time zone. Severity: error. Subject: policy. See docs/guide/backups.md.
+    # A heartbeat is configured for a policy that does not exist. This is also reported if a coordinator cannot read a
+    # policy, for example because its time zone is not installed. Severity: error. Subject: policy. See
+    # docs/guide/backups.md.
     POLICY_MISSING = "policy-missing", Topic.BACKUPS
-    # An operator has paused the policy, or has not resumed it after a restore. Severity: warning; error after a
-    # restore, except in staging. Subject: policy. See docs/guide/backups.md.
+    # The policy was paused by an operator, or was not resumed after a restore. Severity: warning; error after a
+    # restore, except in a staging cluster. Subject: policy. See docs/guide/backups.md.
     POLICY_PAUSED = "policy-paused", Topic.BACKUPS
-    # All policies select other databases. If that is intended, name it in the coordinators' setting
-    # `databases_without_backup`. Severity: warning. Subject: database. See docs/guide/backups.md.
+    # No policy backs up this database. If that is intended, add the database to the coordinators'
+    # `databases_without_backup` setting. Severity: warning. Subject: database. See docs/guide/backups.md.
     DATABASE_WITHOUT_POLICY = "database-without-policy", Topic.BACKUPS
-    # A new policy has not run yet, or continuous backup lacks a snapshot to start from. Or its last snapshot was
-    # deleted or lost; this can take half an hour to show. Severity: warning. Subject: policy. See
+    # A new policy has not run yet, continuous backup has no snapshot to start from, or the policy's last snapshot was
+    # deleted or lost. Detecting a lost snapshot can take half an hour. Severity: warning. Subject: policy. See
     # docs/guide/backups.md.
     NO_SNAPSHOT = "no-snapshot", Topic.BACKUPS
-    # A backup is late by almost one interval, or by almost 6 hours, whichever is shorter. The cause does not matter:
-    # only a new snapshot ends it, also for a paused policy. Severity: error. Subject: policy. See
-    # docs/guide/backups.md.
+    # A backup is overdue by almost one schedule interval or almost 6 hours, whichever is shorter. Only a new snapshot
+    # clears this condition. Pausing the policy does not. Severity: error. Subject: policy. See docs/guide/backups.md.
     SNAPSHOT_TOO_OLD = "snapshot-too-old", Topic.BACKUPS
     # The last backup failed. Severity: warning; error after the last retry. Subject: policy. See docs/guide/backups.md.
     BACKUP_FAILED = "backup-failed", Topic.BACKUPS
-    # A copy failed, or is 12 hours late. Or its change files are 5 minutes late. Severity: warning; error after the
-    # last retry. Subject: policy/repository. See docs/guide/repositories.md.
+    # Copying to another repository failed or is behind, by 12 hours for snapshots or by 5 minutes for change files.
+    # Severity: warning; error after the last retry. Subject: policy/repository. See docs/guide/repositories.md.
     COPY_BEHIND = "copy-behind", Topic.BACKUPS
-    # Continuous backup fails, or is more than 30 s behind. Severity: warning; error after 2 minutes. Subject: policy.
-    # See docs/guide/backups.md.
+    # Continuous backup is failing or is more than 30 s behind. Severity: warning; error after 2 minutes. Subject:
+    # policy. See docs/guide/backups.md.
     ARCHIVE_BEHIND = "archive-behind", Topic.BACKUPS
-    # Changes were lost before they were archived, or a change file is missing or damaged. Severity: error until a
-    # snapshot follows the gap; then a warning. Subject: policy; for a copy, policy/repository. See
+    # Changes were lost before they were archived, or a change file is missing or damaged. Severity: error; warning
+    # once there is a snapshot after the gap. Subject: policy, or policy/repository for a copy. See
     # docs/runbooks/repository-damaged.md.
     ARCHIVE_GAP = "archive-gap", Topic.BACKUPS
-    # All disks were set back, so backups have stopped. Severity: error. See docs/guide/restore.md.
+    # Backups have stopped because the disks of all nodes were rolled back, so the cluster no longer matches its
+    # archive. Severity: error. See docs/guide/restore.md.
     ARCHIVE_DIVERGED = "archive-diverged", Topic.BACKUPS
-    # The recovery window has lost times that the policy promises. Severity: warning; error if the newest writes cannot
-    # be restored. Subject: as for `archive-gap`. See docs/runbooks/repository-damaged.md.
+    # Part of the policy's recovery window can no longer be restored. Severity: warning; error if the latest writes
+    # cannot be restored. Subject: policy, or policy/repository for a copy. See docs/runbooks/repository-damaged.md.
     WINDOW_SHORT = "window-short", Topic.BACKUPS
     # The last restore drill failed. Treat this as if there were no backup. Severity: error. Subject: policy. See
     # docs/guide/backups.md.
     DRILL_FAILED = "drill-failed", Topic.BACKUPS
-    # A scheduled drill is a day late. Without a schedule: none has succeeded for 35 days. Severity: warning. Subject:
-    # policy. See docs/guide/backups.md.
+    # A scheduled restore drill is a day overdue. If the policy has no drill schedule, this means that no drill has
+    # succeeded in 35 days. Severity: warning. Subject: policy. See docs/guide/backups.md.
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
-    # The state of a standby is older than five minutes. Severity: error. Subject: on the primary, the standby's cluster
-    # id. See docs/guide/standby.md.
+    # A standby is more than five minutes behind. Severity: error. Subject: on the primary, the standby's cluster id.
+    # See docs/guide/standby.md.
     STANDBY_BEHIND = "standby-behind", Topic.BACKUPS
-    # A standby cannot follow the archive, or could not build an index. Severity: error; warning at the first failure.
-    # Subject: none, or an index; on the primary, the standby's cluster id. See docs/guide/standby.md.
+    # A standby cannot follow the archive, or could not build an index. Severity: error; warning for the first failure.
+    # Subject: the index, if any; on the primary, the standby's cluster id. See docs/guide/standby.md.
     STANDBY_STOPPED = "standby-stopped", Topic.BACKUPS
-    # A standby that the primary expects has not reported for a minute. Severity: error; warning in the first minute
-    # after `quiesce standby expect`. Subject: its cluster id, if it has ever reported. See
-    # docs/guide/standby.md#monitor.
+    # An expected standby has not reported to the primary for a minute. Severity: error; warning in the first minute
+    # after `quiesce standby expect`. Subject: the standby's cluster id, if known. See docs/guide/standby.md#monitor.
     STANDBY_SILENT = "standby-silent", Topic.BACKUPS
-    # The cluster refuses writes, because it was demoted or its standby was promoted. Severity: error. See
+    # The cluster rejects writes because it was demoted or its standby was promoted. Severity: error. See
     # docs/guide/standby.md.
     CLUSTER_DEMOTED = "cluster-demoted", Topic.MEMBERS
     # A promotion marker has no valid signature, so the cluster ignores it. Severity: error. Subject: repository. See
     # docs/guide/standby.md.
     PROMOTION_UNTRUSTED = "promotion-untrusted", Topic.REPOSITORIES
-    # The repository is lost, has not answered for 15 s, or has another id, encryption or lock time. Severity: error;
-    # warning if it was never created, if only a backup is waiting for it, or if a present or former standby does not
-    # use it. Subject: repository. See docs/runbooks/repository-damaged.md.
+    # The repository is missing or has not responded for 15 s, or its id, encryption or lock period has changed.
+    # Severity: error. It is a warning if the repository was never created, if the outage only affects a running
+    # backup, or if the cluster is a current or former standby that does not use the repository. Subject: repository.
+    # See docs/runbooks/repository-damaged.md.
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES
     # Less than 10 % of the repository's file system is free. Severity: warning. Subject: repository. See
     # docs/guide/retention.md.
     REPOSITORY_LOW = "repository-low", Topic.REPOSITORIES
-    # A snapshot has disappeared. Severity: error. Subject: repository. See docs/runbooks/repository-damaged.md.
+    # A snapshot disappeared, and Quiesce did not delete it. Severity: error. Subject: repository. See
+    # docs/runbooks/repository-damaged.md.
     SNAPSHOT_MISSING = "snapshot-missing", Topic.REPOSITORIES
-    # A backup or a check has found an object of a snapshot damaged or missing. Severity: error. Subject: repository.
+    # A backup or a check found that part of a snapshot is damaged or missing. Severity: error. Subject: repository.
     # See docs/runbooks/repository-damaged.md.
     SNAPSHOT_DAMAGED = "snapshot-damaged", Topic.REPOSITORIES
-    # A recent snapshot has reached 70 % of the largest possible size. Above that size, backups fail. Severity: warning;
-    # error from 90 %. Subject: repository. See docs/limits.md#the-size-of-a-snapshot.
+    # A recent snapshot reached 70 % of the maximum snapshot size. Backups fail if they exceed the maximum. Severity:
+    # warning; error at 90 %. Subject: repository. See docs/limits.md#the-size-of-a-snapshot.
     SNAPSHOT_LARGE = "snapshot-large", Topic.REPOSITORIES
     # The coordinator cannot check the repository, so damage would go unnoticed. Severity: error. Subject: repository.
     # See docs/runbooks/repository-damaged.md.
     CHECK_FAILED = "check-failed", Topic.REPOSITORIES
-    # Work that the coordinator does by itself, such as retention or garbage collection, has failed three times in a row
-    # or waits for a repository that fails. No other condition reports it. Severity: warning. Subject:
+    # A background task, such as retention or garbage collection, failed three times in a row or is waiting for a
+    # failing repository. This is reported only if no more specific condition applies. Severity: warning. Subject:
     # work/policy/repository. See docs/guide/monitoring.md#upkeep-that-fails.
     UPKEEP_FAILED = "upkeep-failed", Topic.REPOSITORIES
-    # The repository has backups of a related cluster that has run beside this one, such as a trial restore. Severity:
-    # warning. Subject: repository. See docs/guide/restore.md.
+    # The repository contains backups from a related cluster that ran at the same time as this one, such as a test
+    # restore. Severity: warning. Subject: repository. See docs/guide/restore.md.
     OTHER_LINEAGE = "other-lineage", Topic.REPOSITORIES
-    # The recovery kit lacks a repository, a key or the certificate authority. Severity: warning. Subject: repository.
-    # See docs/guide/keys.md.
+    # A repository, a key or the certificate authority is missing from the recovery kit. Severity: warning. Subject:
+    # repository. See docs/guide/keys.md.
     KIT_OUTDATED = "kit-outdated", Topic.KIT
 
     topic: Topic
@@ -201,7 +209,7 @@ class ConditionKind(StrEnum):
         return kind
 
 
-# While one of these is present, other conditions may be absent only because their facts are unknown.
+# These conditions prevent the coordinator from reading the cluster's state, so they can hide other conditions.
 BLINDING_KINDS = frozenset(
     (
         ConditionKind.CLUSTER_UNREACHABLE,
@@ -214,9 +222,9 @@ BLINDING_KINDS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One condition. `HealthCondition` in conditions.proto describes the fields."""
+    """A problem and its remedy. `HealthCondition` in conditions.proto documents the fields."""
 
-    # A ConditionKind, unless a newer coordinator has sent it.
+    # Usually a ConditionKind, but a newer coordinator may send a kind that this version does not know.
     kind: str
     subject: str
     severity: Severity
@@ -228,7 +236,7 @@ class Condition:
 
     @property
     def key(self) -> tuple[str, str]:
-        """What stays the same while the condition lasts."""
+        """The kind and the subject, which identify the condition for as long as it lasts."""
         return self.kind, self.subject
 
     def to_message(self) -> HealthCondition:
@@ -238,7 +246,15 @@ class Condition:
 
     @classmethod
     def from_message(cls, message: HealthCondition) -> Condition:
-        """Return the condition in a message. An unknown severity counts as an error."""
+        """Convert a protocol message to a condition. An unknown severity is treated as an error."""
         severity = Severity.WARNING if message.severity == CONDITION_SEVERITY_WARNING else Severity.ERROR
-        texts = message.summary, message.remedy, message.command, message.detail
-        return cls(message.kind, message.subject, severity, *texts, message.since_ms)
+        return cls(
+            kind=message.kind,
+            subject=message.subject,
+            severity=severity,
+            summary=message.summary,
+            remedy=message.remedy,
+            command=message.command,
+            detail=message.detail,
+            since_ms=message.since_ms,
+        )

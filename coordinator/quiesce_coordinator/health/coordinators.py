@@ -1,8 +1,8 @@
-"""Which coordinators a cluster has, and which of them are alive.
+"""Failure detection between the coordinators of a cluster.
 
-Each coordinator renews its document in the system database. It counts another one as down if that document stays the
-same during several of its own renewals. So a cluster that accepts no writes makes no coordinator look down, and
-coordinators need no connection to each other.
+Each coordinator periodically renews its own document in the system database. It considers a peer down if the peer's
+document stays unchanged for several of its own renewals. Counting renewals instead of seconds means that no peer
+appears down just because the cluster cannot accept writes. Coordinators need no connection to each other for this.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -28,7 +29,7 @@ RENEW_INTERVAL_S = 5.0
 _RENEW_TIMEOUT_S = 10.0
 _STOP_TIMEOUT_S = 1.0
 _MAX_MISSED_RENEWALS = 4
-# A coordinator that has just started trusts the clocks if a document is this old. They differ by 5 minutes at most.
+# If a peer's document is this old when first seen, the peer is down. Clocks differ by at most 5 minutes.
 _OLD_DOCUMENT_MS = 10 * 60_000
 # A coordinator that was removed on purpose is forgotten after this time.
 _FORGET_AFTER_MS = 7 * DAY_MS
@@ -36,7 +37,7 @@ _NO_SKEW = ClockOffset(0, 0)
 
 
 class CoordinatorRecord(msgspec.Struct, frozen=True):
-    """The document of a coordinator. Times are Unix milliseconds on its clock."""
+    """A coordinator's document in the system database. Times are Unix milliseconds on that coordinator's clock."""
 
     holder: str
     address: str
@@ -45,16 +46,27 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     certificate: CertificateExpiry
     registered_ms: int
     renewed_ms: int
-    # Compared with the clocks of the nodes.
+    # Relative to the node clocks.
     clock_skew: ClockOffset = _NO_SKEW
     lacks_alarm: bool = False
-    # It has shut down, so the others need not wait for missed renewals before they forget it.
+    # Set on a clean shutdown, so that peers can remove the document without waiting for missed renewals.
     stopped: bool = False
     sas_token_expires_ms: int = 0
 
 
+class _ObservedCoordinator(NamedTuple):
+    """A coordinator's document, and the number of our own renewals during which it has not changed."""
+
+    record: CoordinatorRecord
+    missed_renewals: int
+
+    @property
+    def is_renewing(self) -> bool:
+        return self.missed_renewals < _MAX_MISSED_RENEWALS
+
+
 class CoordinatorRegistry:
-    """Renews the document of this coordinator, and watches the others. `holder` and `address` are as in Leadership."""
+    """Renews this coordinator's document and watches its peers. See Leadership for `holder` and `address`."""
 
     def __init__(
         self, client: AsyncClient, *, holder: str, address: str, is_leader: Callable[[], bool], lacks_alarm: bool
@@ -66,45 +78,46 @@ class CoordinatorRegistry:
         self._address = address
         self._is_leader = is_leader
         self._lacks_alarm = lacks_alarm
-        # The monitor measures it.
+        # Updated by HealthMonitor.
         self.clock_skew = _NO_SKEW
-        # By holder: the document of each other coordinator, and for how many renewals it has stayed the same.
-        self._others: dict[str, tuple[CoordinatorRecord, int]] = {}
+        # The other coordinators, by holder name.
+        self._peers: dict[str, _ObservedCoordinator] = {}
 
     async def run(self) -> None:
-        """Renew the document until cancelled. Other conditions report why the cluster refuses this."""
+        """Renew the document until cancelled. Errors are ignored, because other conditions report their cause."""
         while True:
             await await_result_or_error(self.renew(), "the cluster", _RENEW_TIMEOUT_S)
             await asyncio.sleep(RENEW_INTERVAL_S)
 
     async def renew(self) -> None:
-        """Write the own document, read the others, and remove those of replaced coordinators. Raises QuiesceError."""
+        """Write this coordinator's document, read the peers' documents, and delete the obsolete ones.
+
+        Raises:
+            QuiesceError: a read or write in the cluster failed.
+        """
         entries = {entry.value.holder: entry for entry in await self._store.load_all()}
         if (own_entry := entries.pop(self._holder, None)) is None:
             await self._store.ensure_class()
             own_entry = await self._store.create(self._build_record(clock_ms()))
         else:
             await self._store.compare_and_set(own_entry, self._build_record(own_entry.value.registered_ms))
-        self._others = {
-            holder: (entry.value, self._count_missed_renewals(entry.value)) for holder, entry in entries.items()
+
+        self._peers = {
+            holder: _ObservedCoordinator(entry.value, self._count_missed_renewals(entry.value))
+            for holder, entry in entries.items()
         }
-        alive = [
-            own_entry.value,
-            *(
-                record
-                for record, missed in self._others.values()
-                if missed < _MAX_MISSED_RENEWALS and not record.stopped
-            ),
-        ]
+        alive = [own_entry.value]
+        alive += [peer.record for peer in self._peers.values() if peer.is_renewing and not peer.record.stopped]
+
         for holder, entry in entries.items():
             if entry.value not in alive and is_obsolete(entry.value, alive, clock_ms()):
-                del self._others[holder]
+                del self._peers[holder]
                 await self._store.remove(entry)
 
     async def report_stop(self) -> None:
-        """Mark the own document as stopped, if the cluster answers soon. Cancel `run` first.
+        """Try briefly to mark this coordinator's document as stopped. Cancel `run` first.
 
-        The document stays, because a coordinator that stops without a replacement must raise an alarm.
+        The document is not deleted, because a coordinator that stops without a replacement must raise an alarm.
         """
         with contextlib.suppress(QuiesceError, TimeoutError):
             async with asyncio.timeout(_STOP_TIMEOUT_S):
@@ -113,52 +126,56 @@ class CoordinatorRegistry:
                         await self._store.compare_and_set(entry, msgspec.structs.replace(entry.value, stopped=True))
 
     def list_coordinators(self) -> list[CoordinatorStatus]:
-        """Return this coordinator and the others, by address. This does not ask the cluster."""
-        records = [(self._build_record(0), 0), *self._others.values()]
-        statuses = (
-            CoordinatorStatus(
-                address=record.address,
-                version=record.version,
-                # The document of the previous leader may be some seconds old.
-                leads=record.leads
-                and (record.holder == self._holder or (missed < _MAX_MISSED_RENEWALS and not self._is_leader())),
-                answers=missed < _MAX_MISSED_RENEWALS,
-                clock_ahead_ms=record.clock_skew.offset_ms,
-                clock_error_ms=record.clock_skew.error_ms,
-                lacks_alarm=record.lacks_alarm,
-                sas_token_expires_ms=record.sas_token_expires_ms,
-                **record.certificate._asdict(),
-            )
-            for record, missed in records
-        )
+        """Return the cached status of this coordinator and its peers, sorted by address."""
+        own = _ObservedCoordinator(self._build_record(registered_ms=0), missed_renewals=0)
+        statuses = [self._build_status(coordinator) for coordinator in (own, *self._peers.values())]
         return sorted(statuses, key=lambda status: status.address)
+
+    def _build_status(self, coordinator: _ObservedCoordinator) -> CoordinatorStatus:
+        record = coordinator.record
+        is_leader = record.leads
+        if is_leader and record.holder != self._holder:
+            # The previous leader's document may be a few seconds out of date.
+            is_leader = coordinator.is_renewing and not self._is_leader()
+        return CoordinatorStatus(
+            address=record.address,
+            version=record.version,
+            leads=is_leader,
+            answers=coordinator.is_renewing,
+            clock_ahead_ms=record.clock_skew.offset_ms,
+            clock_error_ms=record.clock_skew.error_ms,
+            lacks_alarm=record.lacks_alarm,
+            sas_token_expires_ms=record.sas_token_expires_ms,
+            **record.certificate._asdict(),
+        )
 
     def _build_record(self, registered_ms: int) -> CoordinatorRecord:
         certificate = read_certificate_expiry()
         return CoordinatorRecord(
-            self._holder,
-            self._address,
-            __version__,
-            self._is_leader(),
-            certificate,
-            registered_ms,
-            clock_ms(),
-            self.clock_skew,
-            self._lacks_alarm,
+            holder=self._holder,
+            address=self._address,
+            version=__version__,
+            leads=self._is_leader(),
+            certificate=certificate,
+            registered_ms=registered_ms,
+            renewed_ms=clock_ms(),
+            clock_skew=self.clock_skew,
+            lacks_alarm=self._lacks_alarm,
             sas_token_expires_ms=read_sas_expiry_ms(),
         )
 
     def _count_missed_renewals(self, record: CoordinatorRecord) -> int:
-        if record.holder not in self._others:
+        if record.holder not in self._peers:
             return _MAX_MISSED_RENEWALS if clock_ms() - record.renewed_ms > _OLD_DOCUMENT_MS else 0
-        previous_record, missed = self._others[record.holder]
-        return missed + 1 if record == previous_record else 0
+        previous = self._peers[record.holder]
+        return previous.missed_renewals + 1 if record == previous.record else 0
 
 
 def is_obsolete(silent: CoordinatorRecord, alive: list[CoordinatorRecord], now_ms: int) -> bool:
-    """Return whether to forget a silent coordinator: another one can take over, or a new one has replaced it.
+    """Return whether the document of a coordinator that is down can be deleted, which clears its warning.
 
-    In Kubernetes, a coordinator that starts again has another name and address.
+    It can be deleted if at least two coordinators remain, if a new coordinator replaced it, or after a week.
+    In Kubernetes, a restarted coordinator looks like a new one because its name and address change.
     """
     is_replaced = any(record.registered_ms > silent.renewed_ms for record in alive)
     return len(alive) > 1 or is_replaced or now_ms - silent.renewed_ms > _FORGET_AFTER_MS

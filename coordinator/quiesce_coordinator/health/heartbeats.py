@@ -1,7 +1,7 @@
-"""Calls the heartbeat URL of a policy after each of its snapshots, and the URL of a standby while it follows.
+"""Sends heartbeats: one after each snapshot of a policy, and periodic ones from a healthy standby.
 
-The receiver, such as Healthchecks or Uptime Kuma, raises an alarm if the calls stop. So that alarm also comes if all
-daemons are dead.
+The receiver, such as Healthchecks or Uptime Kuma, raises an alarm when the heartbeats stop. Unlike the webhook, this
+works even if all daemons are down.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from quiesce_coordinator.health.receiver import AlarmReceiver
 
 log = structlog.get_logger("heartbeat")
 
-# The pause before each attempt. There are few, because a late call would make the snapshot look newer than it is.
+# The delay before each attempt. Retries are limited, because a late heartbeat makes a snapshot look newer than it is.
 _ATTEMPT_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
 
 
 class Heartbeats:
-    """Sends the heartbeats. `urls` has the addresses by the name of the policy. All URLs may contain secrets."""
+    """Sends heartbeats in the background. `urls` is keyed by policy name. All URLs may contain secrets."""
 
     def __init__(self, urls: Mapping[str, str], standby_url: str = "") -> None:
         self._urls = urls
@@ -30,14 +30,14 @@ class Heartbeats:
         self._due_events = {policy_name: asyncio.Event() for policy_name in urls}
 
     def report_snapshot(self, policy_name: str, snapshot_id: str) -> None:
-        """Start the heartbeat for a published snapshot, if its policy has a URL. This does not wait."""
-        # A cluster that accepts no writes makes the scheduler find the same snapshot again and again.
+        """Queue a heartbeat for a published snapshot, if its policy has a URL."""
+        # While the cluster cannot accept writes, the scheduler reports the same snapshot repeatedly.
         if policy_name in self._urls and self._last_snapshot_ids.get(policy_name) != snapshot_id:
             self._last_snapshot_ids[policy_name] = snapshot_id
             self._due_events[policy_name].set()
 
     def report_standby(self) -> None:
-        """Start the heartbeat of a healthy standby. This does not wait."""
+        """Queue a heartbeat for a healthy standby."""
         self._is_standby_due.set()
 
     async def run(self) -> None:

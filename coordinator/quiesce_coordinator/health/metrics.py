@@ -1,4 +1,4 @@
-"""The metrics of a coordinator. Pure: they follow from the same state as its conditions."""
+"""The coordinator's Prometheus metrics. They are computed without I/O, from the same state as the conditions."""
 
 from __future__ import annotations
 
@@ -16,66 +16,68 @@ from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunK
 from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_core.daemon.metrics import build_gauge
 
-# The help texts by the name of the gauge, grouped by the names of their labels.
+# Maps label names to the gauges that use those labels, each with its name and help text.
 _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
     (): {
-        "coordinator_leads": "1 if this coordinator runs the jobs.",
-        "cluster_reachable": "1 if the cluster answers.",
-        "standby_lag_seconds": "Age of the state of a standby. 0 for other clusters.",
-        "standbys_expected": "Number of standbys that must report to this primary.",
+        "coordinator_leads": "1 if this coordinator is the leader and runs the jobs.",
+        "cluster_reachable": "1 if the cluster is reachable.",
+        "standby_lag_seconds": "Replication lag of this standby. 0 if the cluster is not a standby.",
+        "standbys_expected": "Number of standbys that are expected to report to this primary.",
         "standbys_reporting": "Number of standbys that have reported in the last minute.",
     },
     ("standby", "repository", "role"): {
-        "standby_reported_lag_seconds": "On a primary: time since the standby was last known to have all writes.",
-        "standby_report_age_seconds": "On a primary: time since the last report of the standby.",
+        "standby_reported_lag_seconds": "Time since the standby was last known to be caught up. Primary only.",
+        "standby_report_age_seconds": "Time since the standby's last report. Primary only.",
     },
-    ("role",): {"cluster_role": "1 for the role of the cluster: primary, standby or demoted."},
+    ("role",): {"cluster_role": "1 for the cluster's current role: primary, standby or demoted."},
     ("version",): {"build_info": "Always 1. The label is the version."},
-    ("kind", "subject", "severity"): {"condition": "1 for each condition of `quiesce status`."},
+    ("kind", "subject", "severity"): {"condition": "1 for each condition that `quiesce status` reports."},
     ("severity",): {"conditions": "Number of conditions by severity."},
-    ("state",): {"jobs": "Stored backup jobs by state."},
-    ("work",): {"upkeep_failures": "Failures in a row of each kind of upkeep, in the repository where it fails most."},
-    ("node",): {"node_diverged": "1 if the node had other records than the majority in the last verification."},
+    ("state",): {"jobs": "Number of stored backup jobs by state."},
+    ("work",): {"upkeep_failures": "Consecutive failures of each kind of upkeep (the maximum across repositories)."},
+    ("node",): {"node_diverged": "1 if the node's data differed from the majority in the last verification."},
     ("policy",): {
-        "policy_success_age_seconds": "Time since the last successful run, or since the policy was created.",
-        "policy_overdue_seconds": "Time since a run was due. 0 if a run has succeeded since.",
+        "policy_success_age_seconds": "Time since the last successful backup, or since the policy was created.",
+        "policy_overdue_seconds": "How long a backup has been overdue, or 0 if none is overdue.",
         "policy_verified_age_seconds": "Time since a drill last verified a snapshot, or since drills were scheduled.",
-        "policy_drill_overdue_seconds": "Time since a drill was due. 0 if a drill has succeeded since.",
-        "policy_drill_failures": "Drills that failed since the last successful one.",
-        "policy_failures": "Runs that failed since the last successful one.",
-        "policy_alarm": "1 if all attempts of a run, a drill or a copy have failed.",
-        "policy_running": "1 if a run has started, or waits to start.",
+        "policy_drill_overdue_seconds": "How long a restore drill has been overdue, or 0 if none is overdue.",
+        "policy_drill_failures": "Number of failed restore drills since the last success.",
+        "policy_failures": "Number of failed backups since the last success.",
+        "policy_alarm": "1 if a backup, drill or copy failed after all retries.",
+        "policy_running": "1 if a backup is running or waiting to start.",
         "policy_paused": "1 if the policy is paused.",
         "backup_duration_seconds": "Duration of the last successful backup.",
         "backup_data_bytes": "Size of the databases in the last successful backup.",
         "backup_uploaded_bytes": "Bytes that the last successful backup added to its repository.",
     },
     ("policy", "call", "when"): {
-        "backup_client_p99_seconds": "p99 latency of client calls, before the last successful backup and during it.",
+        "backup_client_p99_seconds": "p99 latency of client calls before and during the last successful backup.",
     },
     ("policy", "repository"): {
-        "policy_copy_behind": "1 if the newest snapshot is not copied to the repository yet.",
-        "policy_copy_failures": "Copies that failed since the last successful one.",
-        "archive_lag_seconds": "Time since the archive last had all changes: the current RPO.",
+        "policy_copy_behind": "1 if the latest snapshot has not been copied to the repository yet.",
+        "policy_copy_failures": "Number of failed copies since the last success.",
+        "archive_lag_seconds": "Time since the archive was last up to date. This is the current RPO.",
         "archive_gaps": "Number of gaps in the recovery window.",
-        "recovery_window_start_timestamp_seconds": "The start of the newest unbroken part of the recovery window.",
+        "recovery_window_start_timestamp_seconds": "The start of the latest contiguous part of the recovery window.",
         "recovery_window_end_timestamp_seconds": "The latest time that can be restored.",
     },
     ("repository",): {
-        "repository_free_bytes": "Free space on the file system of the repository. Missing for a bucket.",
-        "repository_size_bytes": "Size of the file system of the repository. Missing for a bucket.",
-        "snapshots_missing": "Snapshots that have disappeared from the repository without being deleted.",
+        "repository_free_bytes": "Free space on the repository's file system. Not reported for buckets.",
+        "repository_size_bytes": "Size of the repository's file system. Not reported for buckets.",
+        "snapshots_missing": "Number of snapshots that disappeared without being deleted by Quiesce.",
     },
 }
-# The name of a gauge, the values of its labels, and its value.
+# Each sample consists of the gauge name, the label values and the value.
 Samples = Iterator[tuple[str, Sequence[str], float]]
 
 
 def build_metrics(state: HealthState, conditions: Sequence[Condition], now_ms: int, *, leads: bool) -> list[Metric]:
-    """Return all metrics. If the cluster does not answer, `state` has its last answers, and ages continue to grow."""
-    gauges = {
-        name: build_gauge(name, text, (), labels) for labels, group in _GAUGES.items() for name, text in group.items()
-    }
+    """Return all metrics. If the cluster is unreachable, they show the last known `state`, and ages keep growing."""
+    gauges = {}
+    for label_names, help_texts in _GAUGES.items():
+        for name, help_text in help_texts.items():
+            gauges[name] = build_gauge(name, help_text, (), label_names)
+
     gauges["coordinator_leads"].add_metric((), leads)
     for name, label_values, value in (*_sample_state(state, now_ms), *_sample_conditions(conditions)):
         gauges[name].add_metric(label_values, value)
@@ -101,19 +103,27 @@ def _sample_standbys(state: HealthState) -> Samples:
 
 
 def _sample_state(state: HealthState, now_ms: int) -> Samples:
+    """Yield the metric samples for the cluster, its backup jobs, its policies and its repositories."""
     yield "build_info", [__version__], 1
     yield "cluster_reachable", [], state.policies is not None and state.read_error is None
     yield "standby_lag_seconds", [], state.standby_lag_ms / 1000
     yield from _sample_standbys(state)
     for name in ("primary", "standby", "demoted"):
         yield "cluster_role", [name], state.replication.role == ClusterRole.Value(f"CLUSTER_ROLE_{name.upper()}")
+
+    job_states = [job.state for job in state.backups]
     for name in ("running", "succeeded", "failed", "cancelled"):
-        yield "jobs", [name], [job.state for job in state.backups].count(JobState.Value(f"JOB_STATE_{name.upper()}"))
-    for node in {node for job in state.backups for node in (*job.backup.diverged_nodes, *job.backup.confirmed_nodes)}:
+        yield "jobs", [name], job_states.count(JobState.Value(f"JOB_STATE_{name.upper()}"))
+    compared_nodes: set[int] = set()
+    for stored_job in state.backups:
+        compared_nodes.update(stored_job.backup.diverged_nodes, stored_job.backup.confirmed_nodes)
+    for node in compared_nodes:
         yield "node_diverged", [str(node)], node in state.diverged_nodes
     for kind in WorkKind:
         failures = (result.failures for key, result in state.upkeep.failed if key.kind is kind)
         yield "upkeep_failures", [kind.label], max(failures, default=0)
+
+    # The jobs are sorted newest first, so reversing them keeps the newest job of each policy.
     last_backups = {job.policy: job for job in reversed(state.backups) if job.state == JOB_STATE_SUCCEEDED}
     for policy in state.policies or ():
         yield from _sample_policy(policy, state, now_ms)
@@ -122,6 +132,7 @@ def _sample_state(state: HealthState, now_ms: int) -> Samples:
     if archive := build_archive_status(state):
         for copy in (archive, *archive.copies):
             yield from _sample_archive(copy)
+
     # Buckets do not report their free space.
     for name, space in state.spaces.items():
         yield "repository_free_bytes", [name], space.free
@@ -131,8 +142,10 @@ def _sample_state(state: HealthState, now_ms: int) -> Samples:
 
 
 def _sample_policy(policy: BackupPolicy, state: HealthState, now_ms: int) -> Samples:
+    """Yield the metric samples for one policy's backups, restore drills and copies."""
+
     def compute_success_age_s(runs: PolicyRuns) -> float:
-        # The policies of a restored cluster have no times until they are resumed.
+        # After a restore, a policy has neither timestamp until it is resumed.
         return max(0, now_ms - (runs.last_success_ms or runs.since_ms or now_ms)) / 1000
 
     name = policy.spec.name

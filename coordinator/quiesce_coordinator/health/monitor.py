@@ -1,4 +1,8 @@
-"""Keeps the one view of the cluster up to date, with its conditions. It runs whether or not the coordinator leads."""
+"""Polls the cluster and the repositories, and keeps the coordinator's `HealthState` and conditions up to date.
+
+The monitor runs in every coordinator, not only in the leader. The `Conditions` service, the webhook and the metrics
+all report its cached results.
+"""
 
 from __future__ import annotations
 
@@ -52,19 +56,20 @@ log = structlog.get_logger("health")
 
 CONDITIONS_SERVICE = conditions_pb2.DESCRIPTOR.services_by_name["Conditions"].full_name
 REFRESH_INTERVAL_S = 5.0
-# Requests to a bucket cost money, and the schemas of all databases may be large.
+# The interval for expensive reads: bucket requests cost money, and the database schemas may be large.
 FULL_REFRESH_INTERVAL_S = 30.0
-# The change files of continuous backup show that their buckets work. So these buckets are opened less often.
+# Buckets that receive change files are probed less often, because the uploads already prove that they work.
 ARCHIVE_PROBE_INTERVAL_S = 1_800.0
 _READ_TIMEOUT_S = 6.0
 _STATVFS_TIMEOUT_S = 1.0
-# The result of a slower check of a repository is in a later answer.
+# How long a refresh waits for repository checks. The result of a slower check appears in a later report.
 _CHECK_WAIT_S = 0.8
-# After this time, a client gets the previous conditions.
+# If a refresh takes longer than this, the client gets the previous conditions.
 _ANSWER_TIMEOUT_S = 7.0
-# However many clients ask, the cluster is not read more often.
+# The minimum pause between refreshes, no matter how many clients request one.
 _MIN_PAUSE_S = 0.2
-_DOUBTING_KINDS = frozenset(
+# While one of these conditions is present, change files may not be arriving, so all buckets are probed.
+_KINDS_REQUIRING_PROBES = frozenset(
     (
         ConditionKind.ARCHIVE_BEHIND,
         ConditionKind.COPY_BEHIND,
@@ -73,24 +78,24 @@ _DOUBTING_KINDS = frozenset(
     )
 )
 _NOT_READ_YET = Condition(
-    ConditionKind.STATE_UNKNOWN, "", Severity.ERROR, "The coordinator has just started.", "Try again."
+    ConditionKind.STATE_UNKNOWN, "", Severity.ERROR, "The coordinator has just started.", "Try again in a few seconds."
 )
 
 
 class HealthMonitor(ConditionsServicer):
-    """Collects the state regularly, and implements `Conditions` of conditions.proto.
+    """Collects the health state periodically, and implements the `Conditions` service in conditions.proto.
 
     Args:
         config: the settings of this coordinator.
         context: the cluster and its repositories.
-        leadership: says whether a coordinator leads.
-        queue: has the results of the upkeep.
-        checks: has the results of the checks of repositories.
+        leadership: the state of the coordinators' leader election.
+        queue: provides the upkeep results.
+        checks: provides the results of the repository checks.
         list_backups: returns the backup jobs, newest first.
 
     Attributes:
-        state: the last facts.
-        conditions: what follows from them.
+        state: the most recently collected state.
+        conditions: the conditions derived from `state`.
         refreshed: set after the first refresh.
     """
 
@@ -103,7 +108,9 @@ class HealthMonitor(ConditionsServicer):
         checks: RepositoryMonitor,
         list_backups: Callable[[], Awaitable[Sequence[Job]]],
     ) -> None:
-        client = self._client = context.client
+        """Set up the functions that read each part of the health state. Nothing is read until `run` is called."""
+        client = context.client
+        self._client = client
         self._addresses = config.cluster
         self._policies = context.policies
         self._repositories = context.repositories
@@ -116,7 +123,8 @@ class HealthMonitor(ConditionsServicer):
             is_leader=lambda: leadership.is_leader,
             lacks_alarm=not (config.webhook or config.heartbeats or config.external_alarms),
         )
-        # By the field of HealthState that they fill.
+
+        # Each key is the name of the HealthState field that the reader fills.
         self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "policies": context.policies.load_policies,
             "backups": list_backups,
@@ -133,10 +141,12 @@ class HealthMonitor(ConditionsServicer):
             "databases": self._read_databases,
             "staging": self._read_is_staging,
         }
-        # On the monotonic clock.
-        self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
+
+        # Both times are on the monotonic clock.
+        self._next_full_refresh_s = -math.inf
+        self._next_bucket_probe_s = -math.inf
         self._wake_event = asyncio.Event()
-        # Set at the end of the next refresh that begins.
+        # Set when the next refresh finishes. A refresh that is already running does not set it.
         self._next_refresh_ended = asyncio.Event()
         self.state = HealthState(
             now_ms=clock_ms(),
@@ -148,7 +158,7 @@ class HealthMonitor(ConditionsServicer):
         self.refreshed = asyncio.Event()
 
     async def run(self) -> None:
-        """Refresh the conditions, and renew the document of this coordinator, until cancelled."""
+        """Refresh the conditions and renew this coordinator's document until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.registry.run())
             group.create_task(self._refresh_regularly())
@@ -166,23 +176,27 @@ class HealthMonitor(ConditionsServicer):
                     await self._wake_event.wait()
 
     async def refresh(self) -> None:
-        """Read the whole state now, and wait for the result. Callers share a refresh."""
+        """Trigger a full refresh and wait for it. Concurrent callers share one refresh."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CHECK_WAIT_S):
                 await self._checks.refresh()
-        self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
+        self._next_full_refresh_s = -math.inf
+        self._next_bucket_probe_s = -math.inf
         self._wake_event.set()
         await self._next_refresh_ended.wait()
 
     async def GetHealth(  # noqa: N802
         self, request: conditions_pb2.GetHealthRequest, _context: Context
     ) -> conditions_pb2.HealthReport:
-        """Return the conditions."""
+        """Return the health report, truncated to fit the caller's response size limit."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_ANSWER_TIMEOUT_S):
-                await (self.refresh() if request.refresh else self.refreshed.wait())
+                if request.refresh:
+                    await self.refresh()
+                else:
+                    await self.refreshed.wait()
         report = build_report(self.state, self.conditions, leads=self._leadership.is_leader)
-        # Without its last condition, the cluster would look healthy.
+        # Keep at least one condition, because an empty list would mean that the cluster is healthy.
         while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):
             del report.conditions[len(report.conditions) // 2 :]
         return report
@@ -191,44 +205,53 @@ class HealthMonitor(ConditionsServicer):
         try:
             return await self._client.raw.list_databases()
         except ClusterReplaced:
-            # Its databases need no more backups, and the condition `cluster-demoted` says why.
+            # A replaced cluster needs no further backups, and the `cluster-demoted` condition already reports it.
             return ()
 
     async def _read_state(self) -> HealthState:
-        """Return the new state. A fact that cannot be read keeps its last value."""
+        """Query the nodes and run the readers concurrently, and return the updated health state.
+
+        Each reader fills one field of HealthState. If a reader fails, its field keeps the previous value and the
+        error is stored in `read_error`. The costly readers run only when a full refresh is due.
+        """
         began_ms = clock_ms()
         readers = self._readers
         if time.monotonic() >= self._next_full_refresh_s:
             self._next_full_refresh_s = time.monotonic() + FULL_REFRESH_INTERVAL_S
             readers = readers | self._costly_readers
-        # All configured nodes may have been replaced since the start.
+
+        # Include the last known members, because all configured nodes may have been replaced since startup.
         addresses = [*self._addresses, *(member.address for member, _ in self.state.nodes)]
+        cluster = ", ".join(self._addresses)
+        reads = (await_result_or_error(read(), cluster, _READ_TIMEOUT_S) for read in readers.values())
         node_state, results = await asyncio.gather(
-            fetch_node_state(self._client.admin, addresses, self._client.cluster_id),
-            asyncio.gather(
-                *(
-                    await_result_or_error(read(), ", ".join(self._addresses), _READ_TIMEOUT_S)
-                    for read in readers.values()
-                )
-            ),
+            fetch_node_state(self._client.admin, addresses, self._client.cluster_id), asyncio.gather(*reads)
         )
+
         facts = {name: fact for name, fact in zip(readers, results, strict=True) if not isinstance(fact, QuiesceError)}
         read_error = next((error for error in results if isinstance(error, QuiesceError)), None)
         if read_error is not None:
             self._next_full_refresh_s = -math.inf
         if "repositories" in facts:
-            _keep_unread_kits(facts["repositories"], self.state.repositories)
+            _carry_over_kit_receipts(facts["repositories"], self.state.repositories)
         self.registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
-        error = node_state.cluster_error
+
+        cluster_error = node_state.cluster_error
+        if cluster_error is None:
+            nodes = node_state.nodes
+            replication = node_state.replication
+        else:
+            nodes = [(member, cluster_error) for member, _ in self.state.nodes]
+            replication = self.state.replication
         return replace(
             self.state,
-            # The time before the reads: a backup that succeeds during a slow read must not look late.
+            # Use the start time, so that a backup that succeeds during a slow read does not appear overdue.
             now_ms=began_ms,
-            nodes=node_state.nodes if error is None else [(member, error) for member, _ in self.state.nodes],
-            cluster_error=error,
+            nodes=nodes,
+            cluster_error=cluster_error,
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
-            replication=node_state.replication if error is None else self.state.replication,
+            replication=replication,
             diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups), node_state.statuses.values()),
             coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
@@ -238,7 +261,7 @@ class HealthMonitor(ConditionsServicer):
         )
 
     async def _read_repositories(self) -> list[RepositoryStatus]:
-        """Return the states of the repositories. A bucket that gets change files without a fault keeps its last one."""
+        """Return the status of each repository. Buckets that are receiving change files are probed only rarely."""
         skipped: Collection[str] = ()
         if time.monotonic() >= self._next_bucket_probe_s:
             self._next_bucket_probe_s = time.monotonic() + ARCHIVE_PROBE_INTERVAL_S
@@ -263,34 +286,42 @@ class HealthMonitor(ConditionsServicer):
         return leadership.error or leadership.build_not_leading_error()
 
     def _set_state(self, state: HealthState) -> None:
-        copies = archive.copies if (archive := build_archive_status(state)) else ()
+        """Publish a new state and its conditions, and log the conditions that appeared or cleared."""
+        archive = build_archive_status(state)
+        copies = archive.copies if archive else ()
         complete_ms = {copy.repository: state.now_ms for copy in copies if not copy.lag_ms}
         state = replace(state, copies_complete_ms={**state.copies_complete_ms, **complete_ms})
+
         previous = {condition.key: condition for condition in self.conditions if condition is not _NOT_READ_YET}
         conditions = []
         for condition in find_conditions(state):
             earlier = previous.pop(condition.key, None)
             if earlier is None:
-                log.info("condition begins", kind=condition.kind, subject=condition.subject, summary=condition.summary)
+                log.info("condition raised", kind=condition.kind, subject=condition.subject, summary=condition.summary)
             conditions.append(replace(condition, since_ms=earlier.since_ms if earlier else state.now_ms))
         for kind, subject in previous:
-            log.info("condition ends", kind=kind, subject=subject)
+            log.info("condition cleared", kind=kind, subject=subject)
+
         self.state = state
         self.conditions = conditions
         self.refreshed.set()
 
 
 def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) -> set[str]:
-    """Return the names of the buckets that get change files, unless a condition casts doubt on a repository."""
+    """Return the names of the buckets that need no probe, because they are receiving change files without errors."""
     policy = find_continuous_policy(state.policies or ())
-    if policy is None or state.archive is None or any(condition.kind in _DOUBTING_KINDS for condition in conditions):
+    if policy is None or state.archive is None:
+        return set()
+    if any(condition.kind in _KINDS_REQUIRING_PROBES for condition in conditions):
         return set()
     names = policy.repositories
     return {status.name for status in state.repositories if status.name in names and is_bucket_address(status.address)}
 
 
-def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:
-    """Give each repository that cannot be read its previous receipts. Otherwise an outdated kit would look current."""
+def _carry_over_kit_receipts(
+    statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]
+) -> None:
+    """Keep the previous kit receipts of unreadable repositories, so that an outdated kit does not appear current."""
     readable_statuses = {status.name: status for status in previous_statuses if status.HasField("kits")}
     for status in statuses:
         if not status.HasField("kits") and (previous := readable_statuses.get(status.name)) is not None:
@@ -299,17 +330,17 @@ def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: S
 
 
 class FreeSpaceReader:
-    """Reads the free space of the repositories in directories. `repositories` has their addresses by name."""
+    """Reads the free space of directory repositories. `repositories` maps names to addresses."""
 
     def __init__(self, repositories: Mapping[str, str]) -> None:
         locations = {name: parse_repository_address(address) for name, address in repositories.items()}
-        # One thread for each: a file system that hangs must not hide the others, and gets no second thread.
+        # One thread per repository, so that a hung file system neither blocks the others nor piles up threads.
         self._directories = {
             name: (location, BackgroundThreads(1)) for name, location in locations.items() if isinstance(location, Path)
         }
 
     async def read_free_space(self) -> dict[str, RepositorySpace]:
-        """Return the free space by the name of the repository, without those that do not answer within a second."""
+        """Return the free space by repository name. Omit repositories that do not respond within a second."""
         spaces = await asyncio.gather(*(self._stat_file_system(*directory) for directory in self._directories.values()))
         return {name: space for name, space in zip(self._directories, spaces, strict=True) if space is not None}
 
@@ -319,4 +350,4 @@ class FreeSpaceReader:
                 disk = await threads.run(str(path), lambda: os.statvfs(path))
         except (OSError, RepositoryBusy):
             return None
-        return RepositorySpace(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
+        return RepositorySpace(free=disk.f_bavail * disk.f_frsize, total=disk.f_blocks * disk.f_frsize)

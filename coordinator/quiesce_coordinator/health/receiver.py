@@ -1,4 +1,4 @@
-"""Calls the URL of a webhook or of a heartbeat, without blocking the coordinator and without showing the URL."""
+"""The HTTP client for webhooks and heartbeats. It never blocks the event loop, and never reveals the secret URL."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from quiesce.errors import RepositoryBusy
 from quiesce_coordinator.repositories.threads import BackgroundThreads
 
 RESPONSE_TIMEOUT_S = 10.0
-# A call can outlive its time limit: a name does not resolve, or the answer comes byte by byte.
+# A request's thread can outlive the timeout, for example if a DNS lookup hangs or the response trickles in.
 _MAX_OPEN_CALLS = 4
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Makes a redirect an error. It would turn the request into a GET, which could succeed at a log-in page."""
+    """Treats redirects as errors. A redirect would turn the request into a GET, which a login page might accept."""
 
     def redirect_request(self, *_: Any) -> None:
         return None
 
 
 class AlarmReceiver:
-    """An HTTP server outside of the cluster. `host` is for logs, because the rest of the URL may be secret."""
+    """An external HTTP endpoint. Log only `host`, because the rest of the URL may be secret."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -33,10 +33,10 @@ class AlarmReceiver:
         self._threads = BackgroundThreads(_MAX_OPEN_CALLS)
 
     async def send(self, body: bytes | None = None) -> None:
-        """Send JSON with POST, or without `body` a GET request, directly or through the proxy of the environment.
+        """POST the JSON `body`, or send a GET request if there is none. Proxy environment variables are honored.
 
         Raises:
-            OSError: the server has not accepted the request in time. The text does not contain the path of the URL.
+            OSError: the request failed or timed out. The message does not contain the URL path.
         """
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):

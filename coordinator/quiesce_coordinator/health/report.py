@@ -1,4 +1,4 @@
-"""The report with the conditions: how a coordinator builds it, and how commands and the status page get it."""
+"""The health report, which lists the conditions. Coordinators build it, and commands and the status page fetch it."""
 
 from __future__ import annotations
 
@@ -24,14 +24,17 @@ from quiesce_coordinator.health.state import (
     fetch_node_state,
 )
 
-# A coordinator answers after 7 s at most.
+# A coordinator responds within 7 s.
 _REPORT_TIMEOUT_S = 8.0
-# Each coordinator gets only one attempt. With the default of a second, a busy one would be reported as unreachable.
+# Each coordinator gets only one attempt. With the default of one second, a busy one would appear unreachable.
 _CONNECT_TIMEOUT_MS = 4_000
 
 
 def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: bool = False) -> HealthReport:
-    """Return the protocol message for a state and its conditions. `leads`: the observer is the leading coordinator."""
+    """Convert a health state and its conditions to a protocol message.
+
+    `leads` is True if the report comes from the leading coordinator.
+    """
     status = next(iter(state.statuses.values()), NodeStatus())
     return HealthReport(
         conditions=[condition.to_message() for condition in conditions[:STATUS_CONDITIONS]],
@@ -57,35 +60,42 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
 async def fetch_health(
     client: AsyncClient, cluster: str, coordinator: str, credentials: Credentials, *, refresh: bool
 ) -> tuple[HealthReport, HealthState]:
-    """Return the report of the leading coordinator, or else of another one. Takes ten seconds at most.
+    """Fetch the health report, preferably from the leading coordinator. Takes at most ten seconds.
 
-    If no coordinator answers, the report says so, and has the conditions that follow from the nodes' answers.
+    If no coordinator of this cluster provides a report, build one locally. It contains that failure, and the
+    conditions that can be derived from the nodes alone.
 
     Args:
-        client: the cluster.
-        cluster: the addresses of its nodes, separated by commas.
-        coordinator: the addresses of the coordinators, likewise. Empty: they are not known.
-        credentials: for the coordinators.
-        refresh: see GetHealthRequest.
+        client: a client for the cluster.
+        cluster: the comma-separated node addresses.
+        coordinator: the comma-separated coordinator addresses. Empty if unknown.
+        credentials: used to connect to the coordinators.
+        refresh: whether the coordinator should read the state again instead of using its cache.
 
     Returns:
-        The report, and what the nodes have answered this process.
+        The report, and the state that this process read directly from the nodes.
     """
-    state, report = await asyncio.gather(
+    state, answer = await asyncio.gather(
         fetch_node_state(client.admin, split_addresses(cluster), client.cluster_id),
         _ask_coordinators(coordinator, credentials, GetHealthRequest(refresh=refresh)),
     )
     cluster_id = build_report(state, ()).cluster_id
-    if isinstance(report, HealthReport):
-        if not cluster_id or report.cluster_id in ("", cluster_id):
-            return report, state
-        report = WrongCluster(actual=report.cluster_id, expected=cluster_id)
-    # Without a leader of the cluster, a coordinator that runs cannot check the token of a user.
-    if isinstance(report, Unavailable) and (state.has_leader or report.never_sent):
-        state = replace(state, leadership_error=report)
+    error: QuiesceError
+    if not isinstance(answer, HealthReport):
+        error = answer
+    elif cluster_id and answer.cluster_id not in ("", cluster_id):
+        error = WrongCluster(actual=answer.cluster_id, expected=cluster_id)
     else:
-        state = replace(state, read_error=report)
-    # Imported here, because the rules import the repository and X.509, which would slow each `quiesce status`.
+        return answer, state
+
+    # Unavailable alone does not prove that the coordinators are down: while the cluster has no leader, even a running
+    # coordinator cannot verify a user's token.
+    if isinstance(error, Unavailable) and (state.has_leader or error.never_sent):
+        state = replace(state, leadership_error=error)
+    else:
+        state = replace(state, read_error=error)
+
+    # Imported late, because the rules load the repository and X.509 code, which would slow every `quiesce status`.
     from quiesce_coordinator.health.rules import find_conditions
 
     return build_report(state, find_conditions(state)), state
@@ -94,9 +104,12 @@ async def fetch_health(
 async def _ask_coordinators(
     addresses: str, credentials: Credentials, request: GetHealthRequest
 ) -> HealthReport | QuiesceError:
-    """Ask all coordinators at once, so that one that hangs causes no delay."""
+    """Request the health report from all coordinators concurrently, so that a hung one does not block the others.
+
+    Return the leader's report as soon as it arrives. Failing that, return any report, or else the most useful error.
+    """
     if not addresses:
-        return InvalidRequest(detail="the address of a coordinator is missing")
+        return InvalidRequest(detail="no coordinator address was specified")
 
     async def ask_coordinator(address: str) -> HealthReport | QuiesceError:
         call = connections.call(address, rpc.Conditions.GetHealth.with_request(request), 2 * _REPORT_TIMEOUT_S)
@@ -110,7 +123,8 @@ async def _ask_coordinators(
     tasks = [asyncio.create_task(ask_coordinator(address)) for address in split_addresses(addresses)]
     try:
         for next_answer in asyncio.as_completed(tasks):
-            answers.append(answer := await next_answer)
+            answer = await next_answer
+            answers.append(answer)
             if isinstance(answer, HealthReport) and answer.leads:
                 return answer
     finally:
@@ -118,5 +132,6 @@ async def _ask_coordinators(
             task.cancel()
         await asyncio.wait(tasks)
         await connections.close()
-    # A refusal shows that a coordinator runs.
+
+    # Prefer a rejection to Unavailable, because a rejection proves that a coordinator is running.
     return max(answers, key=lambda answer: (isinstance(answer, HealthReport), not isinstance(answer, Unavailable)))

@@ -1,4 +1,7 @@
-"""The facts from which conditions follow, and how to ask the nodes for their part."""
+"""Defines `HealthState`, the input to the health rules, and collects the part of it that comes from the nodes.
+
+The process that collects the state is called the observer. It is a coordinator, or a command such as `quiesce status`.
+"""
 
 from __future__ import annotations
 
@@ -32,24 +35,24 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
-# Stands for the observer among node ids.
+# A pseudo node id for the observer's own clock.
 OBSERVER = 0
-# A node that takes longer counts as down. `etcdctl endpoint health` has the same limit.
+# A node that takes longer is considered down. `etcdctl endpoint health` uses the same timeout.
 NODE_STATUS_TIMEOUT_S = 5.0
-# A connection that fails sooner was refused. Otherwise the attempt has timed out, which happens after a second.
+# A connection that fails within this time was refused. A slower failure is the one-second connect timeout.
 _MAX_REFUSAL_S = 0.5
 _RECONNECT_PAUSE_S = 0.1
 
 
 class ClockOffset(NamedTuple):
-    """How far a clock is ahead of another one, and by how much this value may be wrong."""
+    """How far a clock is ahead of a reference clock, and the uncertainty of that measurement."""
 
     offset_ms: float
     error_ms: float
 
 
 class RepositorySpace(NamedTuple):
-    """The bytes on the file system of a repository."""
+    """The free and total bytes of a repository's file system."""
 
     free: int
     total: int
@@ -57,72 +60,72 @@ class RepositorySpace(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HealthState:
-    """What an observer knows about a cluster. The observer is a coordinator, or a command that reaches none."""
+    """Everything that an observer knows about a cluster and its backups."""
 
     now_ms: int
-    # The address of the coordinator. Empty: a command.
+    # The address of the observing coordinator. Empty if the observer is a command.
     observer: str = ""
 
-    # Each member with its state or its error.
+    # Each member with its status, or with the error from the status request.
     nodes: NodeStatuses = ()
-    # Why no node of the cluster answers.
+    # Set if no node of the cluster returned a status.
     cluster_error: QuiesceError | None = None
-    # Instead, a node answers that it waits for a restore.
+    # Only with `cluster_error`: a node responded that it is waiting for a restore.
     awaits_restore: bool = False
-    # The role of the cluster, from the last node that answered.
+    # The last known role of the cluster.
     replication: Replication = field(default_factory=Replication)
-    # By node id, compared with the clock of the observer.
+    # The offsets from the observer's clock, by node id.
     clocks: Mapping[int, ClockOffset] = field(default_factory=dict)
-    # As backups have found them. The nodes do not know this if the backup could not record it in the log.
+    # According to the backup jobs. The nodes are unaware of a divergence that a backup could not record in the log.
     diverged_nodes: Collection[int] = ()
 
     coordinators: Sequence[CoordinatorStatus] = ()
-    # Why no coordinator runs the backups. None: one does.
+    # Why there is no leading coordinator to run backups. None if there is one.
     leadership_error: QuiesceError | None = None
 
-    # Why the following facts could not be read. They are then the last known ones.
+    # Set if any of the following fields could not be read. Such a field keeps its last known value.
     read_error: QuiesceError | None = None
-    # None: they were never read.
+    # None until the first successful read.
     policies: Sequence[BackupPolicy] | None = None
-    # The names of the policies that have a heartbeat in the configuration.
+    # The names of the policies for which a heartbeat is configured.
     expected_policies: Collection[str] = ()
-    # The setting of this name: databases that need no policy.
+    # The databases that the configuration exempts from needing a policy.
     databases_without_backup: Collection[str] = ()
-    # The cluster was restored for staging.
+    # Whether the cluster was restored as a staging cluster.
     staging: bool = False
-    # None: continuous backup is off, or has not begun.
+    # None if continuous backup is off or has not started.
     archive: ArchiveState | None = None
-    # None: it was never read.
+    # None until the first successful read.
     standbys: StandbyRoster | None = None
     # Newest first.
     backups: Sequence[Job] = ()
     upkeep: UpkeepResults = field(default_factory=UpkeepResults)
-    # By the name of the policy: why this coordinator cannot decode it.
+    # The error for each policy that this coordinator cannot decode, by policy name.
     unreadable_policies: Mapping[str, str] = field(default_factory=dict)
-    # The address of the repository whose archive has changes that the cluster lacks.
+    # The address of a repository whose archive contains changes that are missing from the cluster, if any.
     diverged_archive: str = ""
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
-    # By the name of the repository: its free space, and the results of its last check.
+    # The free space and the latest check results, by repository name.
     spaces: Mapping[str, RepositorySpace] = field(default_factory=dict)
     inventories: Mapping[str, RepositoryInventory] = field(default_factory=dict)
     windows: Mapping[str, WindowState] = field(default_factory=dict)
-    # By the name of a copy: when this coordinator last saw that it had all changes.
+    # When this coordinator last saw each copy fully up to date, by repository name.
     copies_complete_ms: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def statuses(self) -> dict[int, NodeStatus]:
-        """The states of the nodes that answered, by node id."""
+        """The status of each node that responded, by node id."""
         return {member.node_id: status for member, status in self.nodes if isinstance(status, NodeStatus)}
 
     @property
     def is_standby(self) -> bool:
-        """Whether the cluster follows the archive of another one."""
+        """Whether the cluster follows another cluster's archive."""
         return self.replication.role == CLUSTER_ROLE_STANDBY
 
     @property
     def standby_lag_ms(self) -> int:
-        """The age of a standby's state, and 0 for another cluster."""
+        """The replication lag, or 0 if the cluster is not a standby."""
         return max(self.now_ms - self.replication.cursor.time_ms, 0) if self.is_standby else 0
 
     @property
@@ -132,42 +135,56 @@ class HealthState:
 
     @property
     def last_change(self) -> ChangePosition | None:
-        """The position of the newest change, or None if no node with a change log has answered."""
+        """The position of the newest change, or None if no node with a change log responded."""
         change_logs = (status.change_log for status in self.statuses.values() if status.change_log.enabled)
         return max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
 
     @property
     def has_leader(self) -> bool:
-        """Whether a node that answered knows a leader."""
+        """Whether any node reported a Raft leader."""
         return any(status.leader_id for status in self.statuses.values())
 
 
 def build_archive_status(state: HealthState) -> ArchiveStatus | None:
-    """Return the window and the lag of continuous backup in each repository, or None if no policy has it."""
-    if state.is_standby or (policy := find_continuous_policy(state.policies or ())) is None:
+    """Return the recovery window and the archive lag of the policy with continuous backup.
+
+    The result describes the policy's first repository, and its `copies` field describes the copy targets. A lag of 0
+    means that the repository contains every change. Returns None on a standby, or if continuous backup is off.
+    """
+    if state.is_standby:
         return None
+    policy = find_continuous_policy(state.policies or ())
+    if policy is None:
+        return None
+
     last_change = state.last_change
     statuses: list[ArchiveStatus] = []
-    for name in policy.repositories:
-        status = ArchiveStatus.FromString(state.windows[name].status if name in state.windows else b"")
+    for index, name in enumerate(policy.repositories):
+        window = state.windows.get(name)
+        status = ArchiveStatus() if window is None else ArchiveStatus.FromString(window.status)
         status.policy = policy.spec.name
         status.repository = name
         is_complete = last_change is not None and last_change <= ChangePosition.from_message(status.archived)
         if state.archive is not None and (state.diverged_archive or not is_complete):
             status.lag_ms = max(state.archive.compute_delay_ms(state.now_ms), 1)
-            if statuses:
+            if index > 0:
+                # A copy can be further behind than the archiver, so measure from when it was last up to date.
                 ends_ms = (period.end_ms for period in status.periods if not period.gap)
                 complete_ms = max(state.archive.since_ms, state.copies_complete_ms.get(name, 0), *ends_ms)
                 status.lag_ms = max(status.lag_ms, state.now_ms - complete_ms)
         statuses.append(status)
-    statuses[0].copies.extend(statuses[1:])
-    return statuses[0]
+
+    first, *copies = statuses
+    first.copies.extend(copies)
+    return first
 
 
 def build_standby_statuses(state: HealthState) -> list[StandbyStatus]:
-    """Return the role and the lag of each standby of a primary."""
+    """Return the role and lag of each standby that has reported to this primary. A lag of 0 means caught up."""
+    if not state.standbys:
+        return []
     statuses = []
-    for standby in state.standbys.list_current(state.now_ms) if state.standbys else ():
+    for standby in state.standbys.list_current(state.now_ms):
         report = standby.report
         is_promoted = report.is_promoted or report.cluster_id == state.replication.successor_id
         is_complete = state.last_change is not None and report.position >= state.last_change
@@ -186,10 +203,11 @@ def build_standby_statuses(state: HealthState) -> list[StandbyStatus]:
 
 
 async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None) -> HealthState:
-    """Return a state with only the facts of the nodes. Each node has NODE_STATUS_TIMEOUT_S to answer.
+    """Query all nodes, and return a HealthState with only their statuses, their clock offsets and the cluster role.
 
-    All `addresses` are asked at once, so that a node that hangs does not hide the others. Their answers name the other
-    members. Only nodes of `cluster_id` count. None: those of the first cluster that answers.
+    All `addresses` are queried concurrently, each with a timeout, so that a hung node does not hide the others.
+    Additional members listed in a response are queried too. Only nodes of `cluster_id` are accepted. If it is None,
+    the first response determines the cluster. If no member responds, the result has `cluster_error` set.
     """
     answers: dict[str, NodeStatus | QuiesceError] = {}
     clocks: dict[int, ClockOffset] = {}
@@ -206,29 +224,35 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         began_ms = clock_ms()
         status = await await_result_or_error(_fetch_status(admin, address), address, NODE_STATUS_TIMEOUT_S)
         ended_ms = clock_ms()
-        if isinstance(status, NodeStatus):
-            cluster_id = cluster_id or status.cluster_id
-            if status.cluster_id and status.cluster_id == cluster_id:
-                statuses[status.node_id] = status
-                start_asking(member.address for member in status.members if member.node_id not in statuses)
-                if status.clock_ms:
-                    offset_ms = status.clock_ms - (began_ms + ended_ms) / 2
-                    clocks[status.node_id] = ClockOffset(offset_ms, (ended_ms - began_ms) / 2)
         answers[address] = status
+        if not isinstance(status, NodeStatus):
+            return
+        cluster_id = cluster_id or status.cluster_id
+        if not status.cluster_id or status.cluster_id != cluster_id:
+            return
+
+        statuses[status.node_id] = status
+        start_asking(member.address for member in status.members if member.node_id not in statuses)
+        if status.clock_ms:
+            # Assume that the node read its clock halfway through the round trip.
+            offset_ms = status.clock_ms - (began_ms + ended_ms) / 2
+            clocks[status.node_id] = ClockOffset(offset_ms, error_ms=(ended_ms - began_ms) / 2)
 
     def explain_absence(address: str) -> QuiesceError:
         return _explain_absence(address, answers[address], cluster_id, has_members=bool(statuses))
 
     async with asyncio.TaskGroup() as tasks:
         start_asking(addresses)
+
     if not statuses:
         errors = [explain_absence(address) for address in addresses]
-        # A refusal says more than the silence of another node.
+        # Prefer a rejection, because it is more informative than a timeout.
         return HealthState(
             now_ms=clock_ms(),
             cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated | WrongCluster)),
             awaits_restore=any(map(_awaits_restore, answers.values())),
         )
+
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
@@ -238,7 +262,10 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
 def _explain_absence(
     address: str, answer: NodeStatus | QuiesceError, cluster_id: str | None, *, has_members: bool
 ) -> QuiesceError:
-    """Return why an answer is not that of a member. `has_members`: other nodes of the cluster have answered."""
+    """Return an error that explains why `answer` is not a status from the expected cluster member.
+
+    `has_members` is True if other nodes of the cluster responded.
+    """
     if isinstance(answer, QuiesceError):
         return answer
     if answer.cluster_id and cluster_id and not has_members:
@@ -247,13 +274,15 @@ def _explain_absence(
         return reasons.awaiting_restore(node_id=answer.node_id)
     if answer.cluster_id:
         detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
+    elif _awaits_restore(answer):
+        detail = f"{address} is waiting for a restore"
     else:
-        detail = f"{address} waits for {'a restore' if _awaits_restore(answer) else 'the other initial members'}"
+        detail = f"{address} is waiting for the other initial members"
     return NoAnswer(addresses=address, seconds=NODE_STATUS_TIMEOUT_S, detail=detail)
 
 
 async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:
-    """Return the state of a node. If the node is slow to accept the connection, try again until cancelled."""
+    """Fetch a node's status. A refused connection fails immediately. Connect timeouts are retried until cancelled."""
     began_s = time.monotonic()
     while True:
         try:
@@ -269,13 +298,13 @@ def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:
 
 
 def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOffset]:
-    """Compare the clock of each node, and that of `OBSERVER`, with their median.
+    """Return each clock's offset from the median, by node id. The key `OBSERVER` is the observer's own clock.
 
-    The observer takes part, because two clocks have no majority.
+    The observer is included to break the tie between two nodes.
     """
     clocks = {**clocks, OBSERVER: ClockOffset(0, 0)}
     median_offset_ms = median(clock.offset_ms for clock in clocks.values())
-    # A slow answer makes the median uncertain, too.
+    # Slow responses also make the median itself uncertain.
     median_error_ms = median(clock.error_ms for clock in clocks.values())
     return {
         node: ClockOffset(clock.offset_ms - median_offset_ms, clock.error_ms + median_error_ms)
@@ -284,7 +313,7 @@ def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOff
 
 
 async def await_result_or_error(call: Awaitable[Result], addresses: str, timeout_s: float) -> Result | QuiesceError:
-    """Return the result of a call or its error, after `timeout_s` at most."""
+    """Await a call, and return its QuiesceError instead of raising it. A timeout returns NoAnswer for `addresses`."""
     try:
         async with asyncio.timeout(timeout_s):
             return await call
@@ -295,7 +324,7 @@ async def await_result_or_error(call: Awaitable[Result], addresses: str, timeout
 
 
 def get_cluster_levels(nodes: NodeStatuses) -> tuple[ClusterLevel, dict[int, int]]:
-    """Return the level of the cluster, and the level that each node supports."""
+    """Return the current cluster level, and the highest level that each node supports."""
     statuses = [status for _, status in nodes if isinstance(status, NodeStatus)]
     newest = max(statuses, key=lambda status: status.applied_index, default=NodeStatus())
     return newest.cluster_level, {status.node_id: status.supported_level for status in statuses}

@@ -1,4 +1,4 @@
-"""The rules for the stores of the nodes: damage, divergence, repairs and the scrub. Pure."""
+"""Health rules for the nodes' stores: damage, divergence, repairs and scrubs. `rules.find_conditions` calls them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import HealthState
 
 _RUNBOOK = "docs/runbooks/node-damaged.md"
-_REPAIR_REMEDY = f"Check its disk. If its repair does not proceed, remove the obstacle or replace the node: {_RUNBOOK}"
+_REPAIR_REMEDY = f"Check its disk. If the automatic repair is stuck, fix the cause or replace the node. See {_RUNBOOK}"
 
 
 def list_diverged_nodes(state: HealthState) -> set[int]:
-    """Return the nodes that a backup or the log names as diverged."""
-    return {*state.diverged_nodes, *(node for status in state.statuses.values() for node in status.diverged_nodes)}
+    """Return the nodes that have diverged according to a backup job or the Raft log."""
+    nodes = set(state.diverged_nodes)
+    for status in state.statuses.values():
+        nodes.update(status.diverged_nodes)
+    return nodes
 
 
 def check_stores(state: HealthState) -> Iterator[Condition]:
@@ -45,29 +48,36 @@ def _build_repairing_condition(refusal: QuiesceError) -> Condition:
         Kind.NODE_DAMAGED,
         node,
         Severity.ERROR,
-        f"Node {node} is repairing its store, and serves no clients.",
+        f"Node {node} is repairing its store and is not serving clients.",
         _REPAIR_REMEDY,
         detail=f"Cause: {refusal.fields['cause']}. At the moment, {refusal.fields['step']}",
     )
 
 
 def _build_diverged_condition(node: int, detail: str) -> Condition:
-    summary = f"Node {node} has other records than the majority."
+    summary = f"The data on node {node} differs from the majority of replicas."
     return Condition(Kind.NODE_DIVERGED, str(node), Severity.ERROR, summary, _REPAIR_REMEDY, detail=detail)
 
 
 def _check_faults(status: NodeStatus, *, has_diverged: bool) -> Iterator[Condition]:
+    """Yield a condition if the node's store is damaged, or if its data differs from other replicas."""
     node = status.node_id
-    obstacle = status.repair.obstacle and f"Its repair has not begun, because {status.repair.obstacle}"
+    obstacle = f"The repair has not started because {status.repair.obstacle}" if status.repair.obstacle else ""
     if status.scrub.damage:
-        service = "It serves no reads" if node in status.diverged_nodes else "It still serves, and may answer wrongly"
+        sentences = [f"The scrub found that {status.scrub.damage}"]
+        if node in status.diverged_nodes:
+            sentences.append("The node has stopped serving reads")
+        else:
+            sentences.append("The node is still serving clients and may return wrong results")
+        if obstacle:
+            sentences.append(obstacle)
         yield Condition(
             Kind.NODE_DAMAGED,
             str(node),
             Severity.ERROR,
             f"The store of node {node} is damaged.",
             _REPAIR_REMEDY,
-            detail=". ".join(filter(None, (f"The scrub has found that {status.scrub.damage}", service, obstacle))),
+            detail=". ".join(sentences),
         )
     elif has_diverged or obstacle:
         yield _build_diverged_condition(node, obstacle)
@@ -77,8 +87,8 @@ def _check_faults(status: NodeStatus, *, has_diverged: bool) -> Iterator[Conditi
             Kind.NODE_DIVERGED,
             str(node),
             Severity.ERROR,
-            f"Node {node} has other records than {others}, and no majority decides which are correct.",
-            f"Start the voters that are down. Nothing is repaired without a majority: {_RUNBOOK}",
+            f"The data on node {node} differs from {others}, and there is no majority to decide which is correct.",
+            f"Start the voting nodes that are down, because a repair requires a majority. See {_RUNBOOK}",
         )
 
 
@@ -89,7 +99,7 @@ def _check_repairs(status: NodeStatus) -> Iterator[Condition]:
             str(status.node_id),
             Severity.WARNING,
             f"Node {status.node_id} has repaired itself.",
-            f"Check its disk, because damage often returns. This warning ends after 24 hours: {_RUNBOOK}",
+            f"Check its disk, because damage often recurs. This warning clears after 24 hours. See {_RUNBOOK}",
             detail="; ".join(f"{format_time(repair.finished_ms)}: {repair.cause}" for repair in repairs),
         )
 
@@ -101,7 +111,7 @@ def _check_scrub(status: NodeStatus) -> Iterator[Condition]:
             Kind.SCRUB_OVERDUE,
             str(status.node_id),
             Severity.WARNING,
-            f"Node {status.node_id} has not checked its store within {format_duration(scrub.period_ms / 1000)}.",
-            "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/how-backups-work.md",
-            detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
+            f"Node {status.node_id} has not fully checked its store within {format_duration(scrub.period_ms / 1000)}.",
+            "If a cause is shown, fix it. Otherwise, wait or raise `scrub_period`. See docs/how-backups-work.md",
+            detail=f"Cause: {scrub.obstacle}" if scrub.obstacle else "",
         )

@@ -1,7 +1,7 @@
-"""The condition for upkeep that keeps failing. Pure.
+"""The catch-all health rule for upkeep, the coordinator's background work such as retention and copies.
 
-Each kind of work gets this condition by default, so that new kinds cannot fail silently. It is left out only while a
-more specific condition really reports the same failure.
+Every kind of work raises `upkeep-failed` by default, so that a newly added kind cannot fail silently. The condition is
+suppressed only while a more specific condition is actually reporting the same failure.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import HealthState
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 
-# Failures that the next attempts overcome need no operator.
+# A transient failure that a retry overcomes does not need an operator.
 MIN_FAILURES = 3
 
 
 def check_upkeep(state: HealthState, other_conditions: Sequence[Condition]) -> Iterator[Condition]:
-    """Yield a condition for all work that keeps failing, unless one of `other_conditions` reports it."""
+    """Yield a condition for each background task that keeps failing, unless `other_conditions` already covers it."""
     reported = {condition.key for condition in other_conditions}
     for key, result in state.upkeep.failed:
         if result.failures < MIN_FAILURES and not result.is_waiting:
@@ -26,7 +26,8 @@ def check_upkeep(state: HealthState, other_conditions: Sequence[Condition]) -> I
         repository = _find_repository_name(state, key)
         if not reported.isdisjoint(_list_specific_conditions(state, key, repository)):
             continue
-        work = f"The {key.kind}"
+
+        work = f"The {key.kind.description}"
         if key.policy:
             work += f" of policy {key.policy}"
         if repository:
@@ -36,19 +37,19 @@ def check_upkeep(state: HealthState, other_conditions: Sequence[Condition]) -> I
             "/".join(filter(None, (key.kind.label, key.policy, repository))),
             Severity.WARNING,
             f"{work} keeps failing.",
-            "Correct the cause. The coordinator tries again by itself: docs/guide/monitoring.md",
+            "Fix the cause. The coordinator retries automatically. See docs/guide/monitoring.md",
             detail=result.error.rstrip("."),
         )
 
 
 def _find_repository_name(state: HealthState, key: WorkKey) -> str:
-    """Return the name of the repository of some work. The key may have its address instead."""
+    """Return the repository name for a work key, which may contain either the name or the address."""
     names = (name for name, inventory in state.inventories.items() if inventory.location == key.repository)
     return next(names, key.repository)
 
 
 def _list_specific_conditions(state: HealthState, key: WorkKey, repository: str) -> Iterator[tuple[str, str]]:
-    """Yield the kind and the subject of each condition that would explain a failure of some work."""
+    """Yield the keys (kind and subject) of the conditions that would already report a failure of this work."""
     yield Kind.REPOSITORY_UNUSABLE, repository
     match key.kind:
         case WorkKind.ARCHIVE:

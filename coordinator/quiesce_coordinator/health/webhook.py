@@ -1,7 +1,7 @@
-"""Reports the conditions of the cluster to a webhook. See docs/decisions/0103.
+"""Sends the cluster's conditions to a webhook as alerts. See docs/decisions/0103.
 
-Every coordinator does this, from its own memory, whether or not it leads or reaches the cluster. The cluster only helps
-to avoid duplicates: each coordinator stores there what it has reported.
+Every coordinator sends alerts from its in-memory state, even if it is not the leader or cannot reach the cluster. The
+cluster is only used to avoid duplicates: each coordinator stores its firing alerts there, in an "alert log".
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from quiesce_coordinator.health.receiver import AlarmReceiver
 log = structlog.get_logger("webhook")
 
 _CHECK_INTERVAL_S = 3.0
-# A cluster that does not answer delays a report by this time at most.
+# An unreachable cluster delays an alert by at most this time.
 SYNC_TIMEOUT_S = 3.0
 _STOP_TIMEOUT_S = 3.0
-# The leader gets this time to report a condition first.
+# Followers wait this much longer, so that the leader normally sends the alert.
 FOLLOWER_DELAY_MS = 15_000
-# If a log has not been written for this time, its coordinator has ended.
+# If an alert log is not updated for this long, its coordinator is assumed to have stopped.
 ORPHANED_AFTER_MS = 30_000
 # The pause after a failed request. It doubles each time, up to the maximum.
 _PAUSE_MS = 5_000
 _MAX_PAUSE_MS = 60_000
-# Alerts in one request. The others follow with the next check.
+# The maximum number of alerts per request. The rest are sent after the next check.
 _MAX_ALERTS = 50
 
 
 @dataclass(frozen=True, slots=True)
 class AlertLog:
-    """The firing alerts of one coordinator. While it has any, it writes this document at each check."""
+    """One coordinator's firing alerts. It rewrites the document at every check to show that it is alive."""
 
     coordinator: str
     alerts: tuple[Alert, ...]
@@ -54,12 +54,12 @@ ALERT_LOGS = define_json_class("AlertLog", AlertLog, get_key=lambda alert_log: a
 
 
 class Webhook:
-    """Sends the reports of one coordinator. It outlives a cluster that is replaced, and reports the end of that outage.
+    """Sends one coordinator's alerts. It survives a replacement of the cluster, so it can resolve the outage alerts.
 
     Args:
-        url: the address, which may contain a secret.
-        coordinator: the unique name of this coordinator. It stays the same after a restart.
-        clock: returns the time.
+        url: the webhook URL, which may contain a secret.
+        coordinator: this coordinator's unique name, which is stable across restarts.
+        clock: returns the current time.
     """
 
     def __init__(self, url: str, *, coordinator: str, clock: Callable[[], ClockReading]) -> None:
@@ -75,14 +75,14 @@ class Webhook:
         self._retry_at_ms = 0
 
     async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
-        """Send reports until cancelled. A report that has begun then gets some seconds to finish."""
+        """Send alerts until cancelled. On cancellation, a report in progress gets a few seconds to finish."""
         await monitor.refreshed.wait()
         while True:
             report = asyncio.create_task(self.report_conditions(monitor.conditions, client, is_leader=is_leader()))
             try:
                 await asyncio.shield(report)
             except asyncio.CancelledError:
-                # No coordinator would report the end of an alert that was sent, but not stored.
+                # An alert that was sent but not stored in the alert log would never be resolved.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_STOP_TIMEOUT_S):
                         await report
@@ -90,7 +90,11 @@ class Webhook:
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
     async def report_conditions(self, conditions: Sequence[Condition], client: AsyncClient, *, is_leader: bool) -> None:
-        """Send what is new about the current conditions. No failure of the cluster or the receiver is raised."""
+        """Send the alerts that are due for the current conditions, in one request.
+
+        Firing alerts are shared with the other coordinators through alert logs in the cluster, to avoid duplicates.
+        Cluster and webhook errors are not raised. A later call retries a failed request, with exponential backoff.
+        """
         is_synced = await self._try_sync_logs(client)
         now = self._clock()
         alerts = self._tracker.find_due_alerts(
@@ -102,13 +106,15 @@ class Webhook:
         )[:_MAX_ALERTS]
         if now.mono_ms < self._retry_at_ms:
             return
-        # First remove the ended alerts from the log. If this process died in between, its successor would believe that
-        # the receiver still has them, and would be silent when the condition returns.
+
+        # Remove resolved alerts from the log before sending them. Otherwise, after a crash in between, the next
+        # coordinator would believe that they are still firing, and would stay silent if the condition came back.
         ended_keys = {alert.condition.key for alert in alerts if alert.is_resolved}
         if ended_keys and not await self._try_sync_logs(client, ended_keys):
             alerts = [alert for alert in alerts if not alert.is_resolved]
         if not alerts:
             return
+
         is_blind = any(condition.kind in BLINDING_KINDS for condition in conditions)
         body = build_request_body(alerts, client.cluster_id or "", self._coordinator, is_blind=is_blind)
         try:
@@ -118,13 +124,14 @@ class Webhook:
             self._retry_at_ms = self._clock().mono_ms + self._pause_ms
             self._pause_ms = min(2 * self._pause_ms, _MAX_PAUSE_MS)
             return
+
         log.info("reported to the webhook", host=self._receiver.host, text=body["text"])
         self._pause_ms = _PAUSE_MS
         self._tracker.mark_sent(alerts)
         await self._try_sync_logs(client)
 
     async def report_stop(self) -> None:
-        """Report the end of `wrong-cluster`. Its remedy is a restart, and no cluster has stored the alert."""
+        """Resolve `wrong-cluster` at shutdown. The restarted process cannot, because no cluster stores that alert."""
         if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
             body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
             with contextlib.suppress(OSError):
@@ -132,31 +139,40 @@ class Webhook:
                     await self._receiver.send(msgspec.json.encode(body))
 
     async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:
-        """Read the logs of the others, and write this one's without `ended_keys`. Return whether that succeeded."""
+        """Call `_sync_logs` with a timeout, and return whether it succeeded."""
         try:
             async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await self._sync_logs(DocumentStore(client, ALERT_LOGS), ended_keys)
         except (QuiesceError, TimeoutError):
-            # The others cannot write either, so their silence means nothing.
+            # The peers probably cannot write either, so do not count this time toward declaring their logs orphaned.
             self._peer_writes_ms.clear()
             return False
         return True
 
     async def _sync_logs(self, store: DocumentStore[AlertLog], ended_keys: Collection[ConditionKey]) -> None:
+        """Read the peers' alert logs, adopt the alerts of stopped coordinators, and write this coordinator's log.
+
+        The alerts in `ended_keys` are left out. An empty log is deleted.
+        """
         entries = {entry.value.coordinator: entry for entry in await store.load_all()}
         own_entry = entries.pop(self._coordinator, None)
         if own_entry is not None and not self._has_loaded_own_log:
+            # Recover the alerts that were firing before this coordinator restarted.
             self._tracker.adopt_alerts(own_entry.value.alerts)
         self._has_loaded_own_log = True
+
         self._peer_alerts = [alert for entry in entries.values() for alert in entry.value.alerts]
         for entry in self._find_orphaned_logs(list(entries.values())):
-            # Only one coordinator can remove it.
+            # The removal succeeds for only one coordinator, so only one adopts the alerts.
             await store.remove(entry)
             self._tracker.adopt_alerts(entry.value.alerts)
+
         alerts = tuple(alert for alert in self._tracker.firing_alerts if alert.condition.key not in ended_keys)
         own_log = AlertLog(self._coordinator, alerts)
-        if own_entry is not None:
-            await (store.compare_and_set(own_entry, own_log) if own_log.alerts else store.remove(own_entry))
+        if own_entry is not None and own_log.alerts:
+            await store.compare_and_set(own_entry, own_log)
+        elif own_entry is not None:
+            await store.remove(own_entry)
         elif own_log.alerts:
             await store.ensure_class()
             await store.create(own_log)
@@ -171,11 +187,12 @@ class Webhook:
 
 
 def build_request_body(alerts: Sequence[Alert], cluster_id: str, coordinator: str, *, is_blind: bool) -> dict[str, Any]:
-    """Return the body of a request: that of Prometheus' Alertmanager, and the field `text` for chat systems.
+    """Build a webhook payload in Prometheus Alertmanager's format, with an extra `text` field for chat systems.
 
-    With `is_blind`, the text says that the coordinator does not know the current state.
+    If `is_blind` is set, the text points out that the coordinator cannot read the current state.
     """
-    heading = f"Quiesce coordinator {coordinator}" + (", from what it last saw:" if is_blind else ":")
+    caveat = ", based on the last known state" if is_blind else ""
+    heading = f"Quiesce coordinator {coordinator}{caveat}:"
     return {
         "version": "4",
         "receiver": "quiesce",
@@ -195,9 +212,10 @@ def _format_alert(alert: Alert) -> str:
     condition = alert.condition
     if alert.is_resolved:
         return f"Resolved: {condition.summary}"
-    detail = condition.detail and f"{condition.detail.rstrip('.')}."
-    sentences = (condition.summary, detail, condition.remedy, condition.command and f"`{condition.command}`")
-    return f"{condition.severity.capitalize()}: {' '.join(filter(None, sentences))}"
+    detail = condition.detail.rstrip(".") + "." if condition.detail else ""
+    command = f"`{condition.command}`" if condition.command else ""
+    text = " ".join(filter(None, (condition.summary, detail, condition.remedy, command)))
+    return f"{condition.severity.capitalize()}: {text}"
 
 
 def _build_alert_json(alert: Alert) -> dict[str, Any]:
@@ -214,6 +232,6 @@ def _build_alert_json(alert: Alert) -> dict[str, Any]:
         "startsAt": format_rfc3339(alert.started_ms),
         "endsAt": format_rfc3339(alert.sent_ms) if alert.is_resolved else "0001-01-01T00:00:00Z",
         "generatorURL": "",
-        # Without the severity, which may change.
+        # The fingerprint excludes the severity, which may change while the alert is firing.
         "fingerprint": hashlib.sha256(msgspec.json.encode(alert.labels, order="sorted")).hexdigest()[:16],
     }

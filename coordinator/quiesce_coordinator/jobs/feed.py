@@ -1,4 +1,4 @@
-"""The progress of a job, for any number of watchers."""
+"""Broadcasts the progress of a job to any number of subscribers, without ever blocking the job."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Generic, TypeVar
 
 Item = TypeVar("Item")
 
-# A watcher that reads slowly misses older items, but always gets the latest one.
+# The queue length per subscriber. A slow subscriber misses older items, but always receives the latest one.
 BACKLOG = 64
 
 
 class ProgressFeed(Generic[Item]):
-    """Sends each item to all followers. A new follower starts with the latest item."""
+    """Sends each item to all subscribers. A new subscriber starts with the latest item."""
 
     def __init__(self) -> None:
         self._latest: list[Item] = []
@@ -22,14 +22,14 @@ class ProgressFeed(Generic[Item]):
         self._closed = False
 
     def publish(self, item: Item) -> None:
-        """Send an item to all followers without waiting for them."""
+        """Send an item to all subscribers without waiting for them."""
         self._latest = [item]
         for subscriber in self._subscribers:
             subscriber.items.append(item)
             subscriber.wake_event.set()
 
     def close(self) -> None:
-        """End all iterations after the latest item."""
+        """Close the feed. Subscribers still receive the items that are already queued."""
         self._closed = True
         for subscriber in self._subscribers:
             subscriber.wake_event.set()

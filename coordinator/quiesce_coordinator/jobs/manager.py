@@ -1,9 +1,13 @@
-"""Starts, shows, cancels and takes over the jobs of all kinds. The leading coordinator runs them, watched or not.
+"""Starts, lists, cancels and takes over jobs of all kinds.
 
-**Takeover.** A running job that has no runner on the leader is an orphan. The leader raises its `attempts`, in one
-transaction with the renewal of its own lease, and runs it again. The next write of the previous runner then fails.
+Jobs are stored in the cluster and run on the leading coordinator, whether or not a client is watching. The manager
+creates a `JobRunner` for each running job, and the runner calls the `JobHandler` for that kind of job.
 
-**Repeated requests.** A request with a known request id gets the job that the first request has started.
+**Takeover.** An orphan is a job that is stored as running, but has no runner on the leader. The leader increments its
+`attempts`, in the same transaction as a renewal of the leader lease, and runs it again. This fences the previous
+runner, whose next write fails with a version conflict.
+
+**Idempotency.** A request that repeats an earlier request id returns the job that the first request started.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from quiesce_coordinator.cluster_state.documents import StoredDocument, retry_on
 from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.runner import JobRunner, append_event
-from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Slot
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 from quiesce_core.snapshot.manifest import build_snapshot_id
 
 log = structlog.get_logger("jobs")
@@ -43,38 +47,38 @@ def generate_id() -> str:
 
 
 class JobHandler(abc.ABC):
-    """What differs between the kinds of jobs."""
+    """Implements one kind of job. For a new job, the order of calls is `prepare`, `admit`, `hold_resources`, `run`."""
 
     store: JobStore
 
     @abc.abstractmethod
     async def prepare(self, job: Job) -> None:
-        """Check the request of a new job, and complete the job. No lock is held, because a repository may hang."""
+        """Validate a new job, and fill in its missing fields. No lock is held, because a repository may hang."""
 
     @abc.abstractmethod
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:
-        """Raise an error if a new job cannot run now. `jobs` are all others of its kind, newest first."""
+        """Raise an error if a new job cannot run now. `jobs` lists the other jobs of its kind, newest first."""
 
     def hold_resources(self, job: Job, resources: contextlib.ExitStack) -> None:  # noqa: B027 - it is optional
-        """Take what a job needs while it runs here. This may refuse only its first attempt."""
+        """Acquire the local resources that a job needs, and add them to `resources`. Must not reject a takeover."""
 
     @abc.abstractmethod
     async def run(self, runner: JobRunner) -> Job:
-        """Clean up after earlier attempts, do the work, and return the result: see results.py."""
+        """Clean up after earlier attempts, do the work, and return the result as described in results.py."""
 
     async def hand_over(self, job: Job) -> None:  # noqa: B027 - it is optional
-        """Release what an abandoned job holds in the cluster, because this coordinator stops."""
+        """Release whatever an unfinished job holds in the cluster. Called when this coordinator shuts down."""
 
 
 class JobManager:
-    """The jobs of the cluster.
+    """Runs the cluster's jobs while this coordinator is the leader, and lists them at any time.
 
     Args:
         handlers: one for each kind of job.
-        leadership: whether this coordinator runs the jobs.
-        admission: gets the pools in which callers wait to start a job.
-        load_repositories: reads which repositories to expect. No job, retention or copy may run before that.
-        addresses: the addresses of the cluster, for messages.
+        leadership: determines whether this coordinator may run jobs.
+        admission: used to create the pools in which callers queue to start a job.
+        load_repositories: loads the repositories that the cluster expects. Jobs, retention and copies must wait for it.
+        addresses: the node addresses, for use in messages.
     """
 
     def __init__(
@@ -85,24 +89,33 @@ class JobManager:
         load_repositories: Callable[[], Awaitable[object]],
         addresses: str,
     ) -> None:
+        """Set up an idle manager with one handler per job kind. Jobs run only while this coordinator is the leader."""
         self._handlers = {handler.store.kind: handler for handler in handlers}
         self._leadership = leadership
         self._load_repositories = load_repositories
         self._addresses = addresses
-        self._start_locks = {
-            kind: admission.create_pool(f"{JobKind.Name(kind).removeprefix('JOB_KIND_').lower()}_starts", 1)
-            for kind in self._handlers
-        }
+        # A pool with a single slot serves as a lock that is fair between callers.
+        self._start_locks: dict[JobKind.ValueType, Pool] = {}
+        for kind in self._handlers:
+            kind_name = JobKind.Name(kind).removeprefix("JOB_KIND_").lower()
+            self._start_locks[kind] = admission.create_pool(f"{kind_name}_starts", 1)
+
+        # The jobs that are running on this coordinator, by job id.
         self._runners: dict[str, JobRunner] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        # Triggers a search for orphans: jobs that are stored as running, but have no runner here.
         self._may_have_orphans = asyncio.Event()
+        # Why the last attempt to become ready failed.
         self._not_ready_error: QuiesceError | None = None
-        self._is_leading = self._is_stopping = False
+        self._is_leading = False
+        self._is_stopping = False
+        # Set once this coordinator is the leader, has loaded the repositories, and can accept jobs.
         self.ready = asyncio.Event()
+        # Called with the final state of each job that finishes.
         self._end_listeners: list[Callable[[Job], None]] = []
 
     def add_end_listener(self, listener: Callable[[Job], None]) -> None:
-        """Call `listener` with each job whose end this coordinator records."""
+        """Register a callback for each job that finishes on this coordinator."""
         self._end_listeners.append(listener)
 
     async def run_as_leader(self) -> None:
@@ -136,56 +149,70 @@ class JobManager:
         self.ready.set()
 
     async def _lock_starts(self, kind: JobKind.ValueType) -> Slot:
-        """Serialise the start of jobs and their takeover, so that no job gets two runners. Callers take turns."""
+        """Acquire the lock that serializes job starts and takeovers, so that no job gets two runners."""
         return await self._start_locks[kind].wait_and_acquire(PRINCIPAL.get(), _START_WAIT_S)
 
     async def _take_over_orphans(self, handler: JobHandler) -> list[Job]:
-        """Run each orphan of a kind again. Return all its jobs, newest first. The caller holds the lock."""
+        """Restart the handler's orphaned jobs, prune its job history, and return all its jobs, newest first.
+
+        The caller must hold the lock from `_lock_starts`.
+        """
 
         async def take_over() -> list[Job]:
-            # A job that ends during the read is no orphan.
+            # Copy the ids first, so that a local job that finishes during the read is not mistaken for an orphan.
             own_ids = set(self._runners)
             entries = await handler.store.list_newest_first()
             for entry in entries:
                 if is_running(entry.value) and entry.value.id not in own_ids:
                     job = copy.deepcopy(entry.value)
                     job.attempts += 1
-                    append_event(job, f"a coordinator continues the job with attempt {job.attempts}")
-                    await self._record_and_run(job, entry)
+                    append_event(job, f"a coordinator took over the job and started attempt {job.attempts}")
+                    await self._record_and_run(job, orphan=entry)
                     log.warning("continuing an interrupted job", job=job.id, step=job.step)
             await handler.store.prune(entries)
             return [entry.value for entry in entries]
 
-        # The previous coordinator may still write a last change.
+        # A final write from the previous coordinator can still arrive and cause a conflict.
         return await retry_on_conflict(take_over)
 
     async def start(self, job: Job) -> str:
-        """Start a job, and return its id. A job that has ended already is only recorded.
+        """Validate and store a new job, start it in the background, and return its id.
+
+        If the request repeats an earlier one, return the id of the existing job instead. A job that is passed in with
+        a final state is only stored.
 
         Raises:
             RequestIdReused: a different request has the same id.
-            DuplicateKey: a job with this id exists. The runs of policies bring their ids.
-            QuiesceError: the errors of `wait_ready`, and the refusals of the handler.
+            DuplicateKey: a job with this id already exists. Scheduled jobs come with a predetermined id.
+            QuiesceError: `wait_ready` failed, or the handler rejected the job.
         """
         if len(job.request_id) > REQUEST_ID_CHARACTERS:
             raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
         handler = self._handlers[job.kind]
         job.request_digest = hashlib.sha256(job.SerializeToString(deterministic=True)).digest()
         await self.wait_ready()
-        # Before the preparation, which may fail by now: the snapshot or the database of the first request may be gone.
-        if job.request_id and (earlier_id := _find_repeated_request(job, await self.list_jobs(job.kind))):
-            return earlier_id
+
+        # Detect a repeated request before `prepare`, which would fail if its snapshot or database was deleted since.
+        if job.request_id:
+            earlier_id = _find_repeated_request(job, await self.list_jobs(job.kind))
+            if earlier_id:
+                return earlier_id
         await handler.prepare(job)
+
         with await self._lock_starts(job.kind):
             jobs = await self._take_over_orphans(handler)
+            # Check again under the lock, in case the same request arrived concurrently.
             if earlier_id := _find_repeated_request(job, jobs):
                 return earlier_id
             handler.admit(job, jobs)
-            job.state, job.started_ms, job.attempts = job.state or JOB_STATE_RUNNING, job.ended_ms or clock_ms(), 1
-            await self._record_and_run(job, None)
+            job.state = job.state or JOB_STATE_RUNNING
+            job.started_ms = job.ended_ms or clock_ms()
+            job.attempts = 1
+            await self._record_and_run(job, orphan=None)
         return job.id
 
     async def _record_and_run(self, job: Job, orphan: StoredDocument[Job] | None) -> None:
+        """Store a job with a fenced write, and start its runner. `orphan` is its existing document in a takeover."""
         handler = self._handlers[job.kind]
         self._check_runs_jobs()
         with contextlib.ExitStack() as resources:
@@ -196,11 +223,11 @@ class JobManager:
                 else:
                     document = await self._leadership.update_fenced_document(handler.store, orphan, job)
             except BaseException:
-                # The write may have been applied.
+                # The write may have been applied anyway, which would leave a running job without a runner.
                 self._may_have_orphans.set()
                 raise
             if is_running(job):
-                # The jobs may have been abandoned during the write. Nothing would stop this one.
+                # If `_abandon_jobs` ran during the write, nothing would ever stop a runner that starts now.
                 self._check_runs_jobs()
                 self._start_runner(handler, document, resources.pop_all())
 
@@ -211,7 +238,9 @@ class JobManager:
     def _start_runner(
         self, handler: JobHandler, document: StoredDocument[Job], resources: contextlib.ExitStack
     ) -> None:
-        runner = self._runners[document.value.id] = JobRunner(handler.store, document)
+        """Call `handler.run` for a stored job in a background task, and release `resources` when the task exits."""
+        runner = JobRunner(handler.store, document)
+        self._runners[document.value.id] = runner
 
         def remove_runner(task: asyncio.Task[None]) -> None:
             self._tasks.remove(task)
@@ -219,7 +248,7 @@ class JobManager:
             runner.feed.close()
             resources.close()
             if is_running(runner.visible_job):
-                # Another coordinator may have led for only a moment.
+                # The job is unfinished. The coordinator that took it over may already have lost the leadership again.
                 self._may_have_orphans.set()
             else:
                 for callback in self._end_listeners:
@@ -230,7 +259,9 @@ class JobManager:
         task.add_done_callback(remove_runner)
 
     async def wait_ready(self) -> None:
-        """Wait a moment until jobs can run: the coordinator and the cluster may have been started together.
+        """Wait briefly until this coordinator can run jobs, or raise an error that explains why it cannot.
+
+        The wait covers the case that the coordinator and the cluster were started at the same time.
 
         Raises:
             CoordinatorNotLeader: another coordinator runs the jobs, or this one is stopping.
@@ -240,12 +271,14 @@ class JobManager:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0 if self._is_stopping else READY_TIMEOUT_S):
                 await self.ready.wait()
-        error = self._leadership.error or self._not_ready_error
+
         if self._is_stopping:
             raise self._leadership.build_not_leading_error()
         if self.ready.is_set():
             self.check_is_leader()
             return
+
+        error = self._leadership.error or self._not_ready_error
         if error is None:
             raise self._leadership.build_not_leading_error()
         if is_error(error, WrongCluster, reasons.cluster_awaits_restore):
@@ -264,12 +297,12 @@ class JobManager:
             self.check_is_leader()
 
     def find_runner(self, job_id: str) -> JobRunner | None:
-        """Return the runner of a job that runs here."""
-        # A coordinator that was suspended and has lost its jobs has older states than the cluster.
+        """Return the runner of a job, or None if the job is not running on this coordinator."""
+        # A coordinator that lost the leadership while it was suspended may still have runners with stale state.
         return self._runners.get(job_id) if self._leadership.is_leader else None
 
     async def list_jobs(self, kind: JobKind.ValueType = JOB_KIND_UNSPECIFIED) -> list[Job]:
-        """Return the jobs of one kind or of all, newest first. The caller must not change them."""
+        """Return the jobs of one kind, or of all kinds, newest first. The caller must not modify them."""
         stores = [handler.store for handler in self._handlers.values() if not kind or handler.store.kind == kind]
         jobs = [self._get_current_state(entry.value) for store in stores for entry in await store.list_newest_first()]
         return sorted(jobs, key=lambda job: job.started_ms, reverse=True)
@@ -278,31 +311,36 @@ class JobManager:
         if is_running(stored_job):
             if runner := self.find_runner(stored_job.id):
                 return runner.visible_job
-            # A write whose answer was lost may arrive at any later time.
+            # This may be an orphan, because a write whose response was lost can be applied at any later time.
             self._may_have_orphans.set()
         return stored_job
 
     async def find_job(self, job_id: str, kind: JobKind.ValueType = JOB_KIND_UNSPECIFIED) -> Job:
         """Return the current state of a job. Raises UnknownJob."""
         runner = self.find_runner(job_id)
-        for job in [runner.visible_job] if runner else await self.list_jobs(kind):
+        candidates = [runner.visible_job] if runner else await self.list_jobs(kind)
+        for job in candidates:
             if job.id == job_id and kind in (JOB_KIND_UNSPECIFIED, job.kind):
                 return job
         raise reasons.unknown_job(job_id=job_id)
 
     async def follow(self, job_id: str, *, cancel_reason: str = "") -> AsyncIterator[Job]:
-        """Yield the states of a job up to its end, which must not be changed. With `cancel_reason`, cancel it first.
+        """Yield each new state of a job until it finishes. The caller must not modify the states.
+
+        If `cancel_reason` is set, the job is cancelled first.
 
         Raises:
             UnknownJob: no job has this id.
-            CoordinatorNotLeader, JobTakenOver, Unavailable: the job runs, but not here.
+            CoordinatorNotLeader, JobTakenOver, Unavailable: the job is still running, but not on this coordinator.
         """
         job = await self.find_job(job_id)
         if is_running(job) and self.find_runner(job_id) is None:
+            # The job runs elsewhere, or is an orphan. If this coordinator is the leader, take it over now.
             await self.wait_ready()
             with await self._lock_starts(job.kind):
                 await self._take_over_orphans(self._handlers[job.kind])
             job = await self.find_job(job_id)
+
         if runner := self.find_runner(job_id):
             if cancel_reason:
                 runner.cancel(cancel_reason)
@@ -311,22 +349,23 @@ class JobManager:
             job = runner.visible_job
         else:
             yield job
+
         if is_running(job):
-            # A caller would take the end of the stream for the end of the job.
+            # Raise an error, because the caller would interpret a normal end of the stream as a finished job.
             self._check_runs_jobs()
             raise JobTakenOver(job_id=job_id)
 
     async def _abandon_jobs(self) -> None:
-        """Stop working on all jobs without ending them."""
+        """Stop all local runners. Their jobs stay stored as running, so that the next leader takes them over."""
         for task in self._tasks:
-            # A second cancellation would interrupt the cleanup of the first.
+            # A second cancellation would interrupt the cleanup that the first one started.
             if not task.cancelling():
                 task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
     async def stop(self, timeout_s: float) -> None:
-        """Leave the running jobs to the next coordinator, within `timeout_s` seconds."""
+        """Hand the running jobs over to the next coordinator, waiting at most `timeout_s` seconds."""
         self._is_stopping = True
         hand_overs = [
             self._handlers[runner.job.kind].hand_over(runner.document.value) for runner in self._runners.values()
@@ -337,7 +376,7 @@ class JobManager:
 
 
 def _find_repeated_request(job: Job, jobs: Sequence[Job]) -> str:
-    """Return the id of the job that the same request has started before; empty: none. Raises RequestIdReused."""
+    """Return the id of the job that this request already started, or an empty string. Raises RequestIdReused."""
     for earlier in jobs:
         if job.request_id and earlier.request_id == job.request_id:
             if earlier.request_digest != job.request_digest:

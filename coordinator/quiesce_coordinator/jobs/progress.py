@@ -1,4 +1,4 @@
-"""Turns the counters of a job's step into a percentage and a remaining time, for all clients alike."""
+"""Computes the percentage and remaining time of a job's step on the coordinator, so that all clients agree on them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from quiesce_core.base.rates import RateEstimator
 
 
 def get_current_step(job: Job) -> str:
-    """Return what a job does now. The steps of a recovery are those of its child process."""
+    """Return the name of a job's current step. For a recovery, this is the step that its child process reported."""
     return job.recovery.progress.step or job.step
 
 
@@ -18,7 +18,7 @@ def count_recovered_records(job: Job) -> StepProgress | None:
 
 
 class ProgressEstimator:
-    """Estimates the remaining time of a step from its recent rate. It starts again when other work is counted."""
+    """Estimates the remaining time of a step from its recent rate. The rate is reset when the step or unit changes."""
 
     def __init__(self) -> None:
         self._rate = RateEstimator()
@@ -26,7 +26,8 @@ class ProgressEstimator:
 
     def estimate(self, step: str, counters: StepProgress, now_s: float) -> StepProgress:
         """Return a copy of `counters` with `percent` and `remaining_ms`. `now_s` is from a monotonic clock."""
-        if (work := (step, counters.unit)) != self._work:
+        work = (step, counters.unit)
+        if work != self._work:
             self._work = work
             self._rate = RateEstimator()
         self._rate.record(counters.done, now_s)

@@ -1,7 +1,8 @@
-"""Restores a snapshot into all nodes of a new cluster at once, or into those that an earlier restore did not finish.
+"""Restores a snapshot into all nodes of a new cluster in parallel, or finishes an interrupted restore.
 
-The coordinator stores nothing about a restore. Before any node loads, each one records the id of the new cluster. A
-node that has finished records its request. So the statuses of the nodes say what is left to do, and with which request.
+Unlike a job, a restore has no state that the coordinator stores. Instead, every node records the new cluster id before
+any node starts loading, and a node that finishes also records its restore request. The node statuses therefore show
+which nodes still need the data, and which request to send them.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from quiesce_core.snapshot.manifest import Manifest
 
 STATUS_TIMEOUT_S = 5.0
 _PREPARE_TIMEOUT_S = 60.0
-# How long a node may take to start as a member, after its connection broke.
+# How long to wait for a node to come back as a cluster member after its connection broke.
 CONFIRM_TIMEOUT_S = 15.0
 _POLL_INTERVAL_S = 0.2
 
@@ -42,38 +43,40 @@ def check_members(members: Sequence[Member]) -> None:
     """Check the list of members for the new cluster.
 
     Raises:
-        InvalidRequest: it is empty, or a member has no id or address, or the same one as another member.
+        InvalidRequest: the list is empty, or an id or address is missing or duplicated.
     """
     if not members:
-        raise InvalidRequest(detail="a restore needs at least one member: the id and the address of a new node")
+        raise InvalidRequest(detail="a restore needs at least one member; specify the id and address of each new node")
     for field_name, values in (
         ("id", [member.node_id for member in members]),
         ("address", [member.address for member in members]),
     ):
         if len(set(values)) < len(values) or not all(values):
-            raise InvalidRequest(detail=f"each member needs a different {field_name}, not {values}")
+            raise InvalidRequest(detail=f"each member must have a unique {field_name}, but got {values}")
 
 
 @dataclass(slots=True)
 class NewMembers:
-    """The members of a new cluster before a restore, by node id."""
+    """The state of a new cluster's members before a restore. The dictionaries are keyed by node id."""
 
     waiting: dict[int, NodeStatus] = field(default_factory=dict)
-    # The request with which some members have finished an earlier restore. None: all members wait.
+    # The request of an earlier restore that some members finished, or None if all members are waiting.
     earlier_request: RestoreNodeRequest | None = None
     finished_ids: set[int] = field(default_factory=set)
-    # Only with `earlier_request`: why other members cannot finish now.
+    # The members that cannot finish the earlier restore now, with the reason. Empty without `earlier_request`.
     errors: dict[int, QuiesceError] = field(default_factory=dict)
 
 
 async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> NewMembers:
-    """Check that every member waits for a restore, or that those which wait can finish an earlier one.
+    """Query the members of a new cluster, and sort them into waiting, already restored, and failed.
+
+    A new restore requires every member to be waiting. To finish an earlier restore, one waiting member is enough.
 
     Raises:
-        NotAwaitingRestore: a node holds other data, or no node waits.
-        NodeNotPrepared: the only nodes that wait are not part of the earlier restore.
-        InvalidRequest: a node has a different id than the request says, or the nodes name different clusters.
-        Unavailable: a node does not answer, and no node can finish an earlier restore.
+        NotAwaitingRestore: a node holds unrelated data, or no node is waiting.
+        NodeNotPrepared: none of the waiting nodes took part in the earlier restore.
+        InvalidRequest: a node's id differs from the request, or the nodes are configured with different cluster names.
+        Unavailable: a node is unreachable, and there is no earlier restore that another node could finish.
     """
     survey = NewMembers()
     restored: dict[str, NodeStatus] = {}
@@ -84,7 +87,8 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
         except QuiesceError as error:
             return error
 
-    for member, status in zip(members, await asyncio.gather(*map(ask_member, members)), strict=True):
+    statuses = await asyncio.gather(*map(ask_member, members))
+    for member, status in zip(members, statuses, strict=True):
         if isinstance(status, QuiesceError):
             survey.errors[member.node_id] = status
         elif status.node_id != member.node_id:
@@ -94,26 +98,36 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
             survey.waiting[member.node_id] = status
         else:
             restored[member.address] = status
+
     names = [status.cluster_name for status in survey.waiting.values()]
     if len(set(names)) > 1:
-        raise InvalidRequest(detail=f"all nodes need the same cluster_id in their configuration, not {names}")
+        raise InvalidRequest(detail=f"all nodes must be configured with the same cluster_id, but found {names}")
+
     if restored:
         _adopt_earlier_restore(survey, restored)
-    if survey.errors and not (restored and survey.waiting):
+    can_finish_earlier_restore = bool(restored and survey.waiting)
+    if survey.errors and not can_finish_earlier_restore:
         raise survey.errors[min(survey.errors)]
     return survey
 
 
 def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) -> None:
-    """Complete a survey with the nodes that have data, given by their addresses."""
+    """Update `survey` to continue an earlier restore. `restored` maps addresses to the nodes that already hold data.
+
+    Raises:
+        NotAwaitingRestore: these nodes do not all come from one restore, or that restore is already complete.
+    """
     requests = (status.restored_by for status in restored.values() if status.HasField("restored_by"))
     earlier = next(requests, None)
+    has_unfinished_members = bool(survey.waiting or survey.errors)
     for address, status in restored.items():
-        if earlier is None or status.cluster_id != earlier.cluster_id or not (survey.waiting or survey.errors):
+        if earlier is None or status.cluster_id != earlier.cluster_id or not has_unfinished_members:
             raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
-    assert earlier is not None  # noqa: S101 - the loop has checked it
+    assert earlier is not None  # noqa: S101 - checked in the loop above
+
     survey.earlier_request = earlier
     survey.finished_ids = {status.node_id for status in restored.values()}
+    # An empty node with no record of the restore may be a member that lost its disk, so it must not rejoin this way.
     for node_id, status in list(survey.waiting.items()):
         if earlier.cluster_id not in status.prepared_cluster_ids:
             del survey.waiting[node_id]
@@ -121,18 +135,20 @@ def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) 
 
 
 def choose_node_request(wanted: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
-    """Return the request for the waiting nodes: `wanted` with a new cluster id, or that of the earlier restore.
+    """Return the request to send to the waiting nodes.
 
-    The earlier restore may continue from another repository, if that has a copy of the snapshot.
+    For a new restore, this is `wanted` with a new cluster id. To finish an earlier restore, it is the earlier request,
+    but with the repository from `wanted`, so that the restore can continue from a copy of the snapshot.
 
     Raises:
-        RestoreDiffers: `wanted` would give the waiting nodes other data than the finished nodes have.
+        RestoreDiffers: `wanted` would restore different data than the finished nodes already hold.
     """
     request = RestoreNodeRequest()
     if (earlier := survey.earlier_request) is None:
         request.CopyFrom(wanted)
         request.cluster_id = generate_cluster_id()
         return request
+
     if _describe_restored_state(wanted) != _describe_restored_state(earlier):
         state = describe_partial_cluster(survey.finished_ids, len(earlier.members))
         raise reasons.restore_differs(state=state, command=format_finish_command(earlier))
@@ -144,7 +160,7 @@ def choose_node_request(wanted: RestoreNodeRequest, survey: NewMembers) -> Resto
 
 
 def _describe_restored_state(request: RestoreNodeRequest) -> dict[str, object]:
-    """Return all values of a request on which the restored data depends."""
+    """Return the request fields that determine the restored data, for comparing two requests."""
     return {
         "snapshot": (request.snapshot_id, request.content_id),
         "until": ChangePosition.from_until(request),
@@ -157,14 +173,16 @@ def _describe_restored_state(request: RestoreNodeRequest) -> dict[str, object]:
 
 
 def check_standby_base(repository: Repository, manifest: Manifest, exclusions: RestoreExclusions) -> None:
-    """Check that a standby can begin with a snapshot.
+    """Check that a standby can be created from a snapshot.
 
     Raises:
-        InvalidRequest: it would lack a database or an index, or there is no archive.
+        InvalidRequest: the standby would be missing a database or an index, or there is no archive.
         ChangesNotArchived, ChangesDoNotFit: the archive does not continue the snapshot.
     """
     if exclusions.databases or exclusions.indexes or not manifest.complete:
-        raise InvalidRequest(detail="a standby needs a snapshot of all databases, and leaves out no database or index")
+        raise InvalidRequest(
+            detail="a standby needs a snapshot of all databases, and cannot exclude databases or indexes"
+        )
     archive = Archive(repository, manifest.timeline_id)
     if archive.find_last_number() is None:
         raise InvalidRequest(
@@ -175,7 +193,9 @@ def check_standby_base(repository: Repository, manifest: Manifest, exclusions: R
 
 
 def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: Collection[NodeStatus]) -> RestorePlan:
-    """Decide whether the waiting nodes load the users. All of them do, or none: replicas must be equal.
+    """Decide whether this is a staging restore, and whether it includes the users.
+
+    The decision is made once for all nodes, because the replicas must be identical.
 
     Raises:
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
@@ -189,7 +209,7 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
 
 
 def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) -> RestoreExclusions:
-    """Return what the nodes leave out. A damaged user table does not stop a restore that needs no users."""
+    """Return what the nodes exclude. Staging excludes the users, so that a damaged user table cannot block it."""
     exclusions = request.exclusions
     return RestoreExclusions(
         databases=exclusions.databases,
@@ -202,36 +222,42 @@ def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) ->
 async def restore_waiting_nodes(
     nodes: DaemonAdmin, request: RestoreNodeRequest, survey: NewMembers, *, idle_s: float
 ) -> AsyncGenerator[RestoreProgress, None]:
-    """Load the snapshot into the waiting members, and yield the progress of each.
+    """Restore the snapshot into all waiting members in parallel, and yield their progress reports.
 
-    The last item of each member is `done`, or has a `failure`. A slow reader misses intermediate items, but never the
-    last one. If a member fails, the others continue, because a quorum of them can serve without it. All members stop
-    if the caller leaves the iteration.
+    The last report from each member has either `done` or `failure` set. A slow reader misses intermediate reports, but
+    never the last one. If a member fails, the others continue, because a quorum can serve without it. Closing the
+    generator stops all members.
 
     Raises:
-        RestoreIncomplete: some members have finished, and others have not.
-        RestoreRunning: another command restores a member.
-        QuiesceError: no member has finished. This is the first failure.
+        RestoreIncomplete: only some of the members finished.
+        RestoreRunning: another restore is already running on a member.
+        QuiesceError: the first failure, if no member finished.
     """
     members = [member for member in request.members if member.node_id in survey.waiting]
     members.sort(key=lambda member: member.node_id)
     if survey.earlier_request is None:
+        # Record the new cluster id on every node before any node loads, so that an interrupted restore can be finished.
         for member in members:
             await nodes.prepare_restore(member.address, request.cluster_id, timeout_s=_PREPARE_TIMEOUT_S)
+
     loads = _NodeLoads(nodes, request, idle_s)
     async with contextlib.aclosing(loads):
-        # Take the nodes one after another, like locks. Of two commands at once, the later one then gets none.
+        # Claim the nodes in id order, like locks. If two restores run concurrently, the later one then gets no node.
         for member in members:
             await loads.start(member)
         while progresses := await loads.wait_for_progress():
             for progress in progresses:
                 yield progress
+
     if errors := loads.errors | survey.errors:
         raise _build_restore_error(request, survey.finished_ids | loads.finished_ids, errors)
 
 
 class _NodeLoads:
-    """The calls of Restore to the members. Its methods raise the errors that must stop all members."""
+    """Runs the concurrent Restore calls to the members.
+
+    The failure of a single member is collected in `errors`. Errors that must stop all members are raised.
+    """
 
     def __init__(self, nodes: DaemonAdmin, request: RestoreNodeRequest, idle_s: float) -> None:
         self._nodes = nodes
@@ -245,21 +271,21 @@ class _NodeLoads:
         self.errors: dict[int, QuiesceError] = {}
 
     async def start(self, member: Member) -> None:
-        """Start the load of a member, and wait until the member has accepted it or has failed."""
+        """Start restoring a member, and wait until it has accepted the call or failed."""
         self._tasks.append(asyncio.create_task(self._load(member)))
         self._tasks[-1].add_done_callback(lambda _: self._changed.set())
         while member.node_id not in self._unread:
             await self._wait_for_change()
 
     async def wait_for_progress(self) -> list[RestoreProgress]:
-        """Return the new progress of the members, or nothing when all loads have ended."""
+        """Wait for new progress reports, and return them. Return an empty list once all calls have finished."""
         self._raise_task_errors()
         while not self._unread and not all(task.done() for task in self._tasks):
             await self._wait_for_change()
         return [self._unread.pop(node_id) for node_id in sorted(self._unread)]
 
     async def aclose(self) -> None:
-        """Stop the loads that still run."""
+        """Cancel the calls that are still running."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -295,7 +321,7 @@ def _build_restore_error(
 ) -> QuiesceError:
     if not finished_ids:
         return next(iter(errors.values()))
-    causes = (f"Node {node_id} has failed: {error.message().rstrip('.')}" for node_id, error in sorted(errors.items()))
+    causes = (f"Node {node_id} failed: {error.message().rstrip('.')}" for node_id, error in sorted(errors.items()))
     return reasons.restore_incomplete(
         state=describe_partial_cluster(finished_ids, len(request.members)),
         detail=". ".join(causes),
@@ -306,7 +332,7 @@ def _build_restore_error(
 async def _restore_node(
     nodes: DaemonAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
 ) -> AsyncGenerator[RestoreProgress, None]:
-    """Load the snapshot into one member, and yield its progress. The last item is `done`."""
+    """Restore the snapshot into one member, and yield its progress. The last report has `done` set."""
     progress = RestoreProgress()
     responses = nodes.restore_node(member.address, request, idle_s=idle_s)
     try:
@@ -316,7 +342,8 @@ async def _restore_node(
                 if progress.done:
                     return
     except Unavailable:
-        # A node that has finished closes its connections, and gRPC may then drop the last messages.
+        # A node closes its connections when it finishes, and gRPC may then drop the last messages. If the node is
+        # running in the new cluster, the restore succeeded, so build the final report here.
         if await _fetch_restored_status(nodes, member, request.cluster_id) is None:
             raise
         final = RestoreProgress(done=True)
@@ -324,13 +351,13 @@ async def _restore_node(
         final.exclusions.CopyFrom(request.exclusions)
         yield final
     else:
-        raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")
+        raise QuiesceError(detail=f"node {member.node_id} closed the stream before the restore was complete")
 
 
 async def _fetch_restored_status(nodes: DaemonAdmin, member: Member, cluster_id: str) -> NodeStatus | None:
-    """Return the status of a node that runs in the new cluster. Return None if it does not, or does not answer.
+    """Return a node's status if it is running in the new cluster, or None if it is not or stays unreachable.
 
-    Only this restore has the cluster's random id, and a node stores the id after all data.
+    A matching cluster id proves success, because the id is unique to this restore, and a node stores it last.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_TIMEOUT_S):

@@ -1,6 +1,6 @@
-"""What errors, conditions and commands say about a restore that only some nodes have finished.
+"""Messages about a restore that finished on only some of the nodes, shared by errors, conditions and commands.
 
-This is apart from restore.py, because `quiesce status` needs it, and must not load the code of repositories.
+They are separate from restore.py, because `quiesce status` needs them and must not import the repository code.
 """
 
 from __future__ import annotations
@@ -14,16 +14,19 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 
 def describe_partial_cluster(finished_ids: Collection[int], member_count: int) -> str:
-    """Say whether the nodes that have finished a restore are enough to serve."""
+    """Describe which nodes finished a restore, and whether they form a quorum."""
     ids = ", ".join(map(str, sorted(finished_ids)))
     finished = f"Node {ids} has finished" if len(finished_ids) == 1 else f"Nodes {ids} have finished"
     if 2 * len(finished_ids) > member_count:
-        return f"{finished}. That is a quorum, so the new cluster serves, and may have accepted writes"
-    return f"{finished}. That is no quorum of {member_count} nodes, so the new cluster does not serve until more join"
+        return f"{finished}. That is a quorum, so the new cluster is serving and may have accepted writes"
+    return (
+        f"{finished}. That is not a quorum of the {member_count} nodes, "
+        "so the new cluster is unavailable until more nodes join"
+    )
 
 
 def format_finish_command(request: RestoreNodeRequest) -> str:
-    """Return the command that gives the remaining nodes the same data as a node got from this request."""
+    """Return the `quiesce restore` command that repeats `request` on the remaining nodes."""
     words = ["quiesce", "restore", request.snapshot_id]
     if until := ChangePosition.from_until(request):
         words += ["--at", str(until)]

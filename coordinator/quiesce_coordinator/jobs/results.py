@@ -1,4 +1,8 @@
-"""The result of a job: a `Job` that has only the final state, and the error or the report."""
+"""Converts between errors and job results.
+
+A job handler returns its result as a partial `Job` that contains only the final state, and the error or the report.
+The runner merges that result into the stored job.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,17 @@ from quiesce import reasons
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, QuiesceError, UnfitValue
 from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, Job, JobError
 
-# These errors may quote values of records.
+# These errors can contain record values.
 _RECORD_ERRORS = (ConstraintViolated, DuplicateKey, InvalidDocument, UnfitValue)
 _MAX_FIELD_CHARACTERS = 2_000
 
 
 def build_failure(error: QuiesceError, *, cancelled: bool = False, shows_records: bool = False) -> Job:
-    """Return the result of a job that ends with an error. The error shows records if one of its causes does."""
+    """Return the result of a failed or cancelled job.
+
+    `shows_records` marks the error for redaction. It is set automatically if the error or any of its causes can contain
+    record values.
+    """
     cause: BaseException | None = error
     while cause is not None:
         shows_records |= isinstance(cause, _RECORD_ERRORS)
@@ -25,5 +33,5 @@ def build_failure(error: QuiesceError, *, cancelled: bool = False, shows_records
 
 
 def build_job_error(job: Job) -> QuiesceError:
-    """Return the error of a job that has failed or was cancelled."""
+    """Rebuild the error of a job that failed or was cancelled."""
     return reasons.build_error_from_reason(job.error.reason, dict(job.error.fields))

@@ -1,4 +1,9 @@
-"""One job on this coordinator: its document, its watchers, and the time limits of its steps."""
+"""Runs one job: persists its state, publishes its progress to watchers, and enforces the timeouts of its steps.
+
+The job's handler modifies `JobRunner.job`, and a background task writes it to the cluster with compare-and-set. A
+version conflict means that another coordinator took over the job, and cancels the handler. A handler can therefore
+use `commit` as a fence before an action that only the job's current owner may take.
+"""
 
 from __future__ import annotations
 
@@ -32,77 +37,97 @@ Result = TypeVar("Result")
 # A job that keeps failing for days must not fill the database with its event log.
 EVENT_LIMIT = 300
 _WRITE_RETRY_S = 0.5
-# Most steps take milliseconds, and use the same log as the document. A write for each of them would slow them down.
+# State changes are batched for this long. Most steps take milliseconds and use the same Raft log as the job's document,
+# so a write for each step would slow them down.
 _SAVE_DELAY_S = 0.2
-# A timer of this length that takes twice as long shows that the process or the machine was suspended.
+# If a timer with this interval takes twice as long to fire, the process or the machine was suspended.
 _TICK_S = 0.5
-# The calls and leases that a suspension has broken fail within this time after it.
+# Calls and leases that were broken by a suspension fail within this time after the process resumes.
 _AFTER_SUSPENSION_S = 3.0
-# Watchers are told about a request to the repository after it has failed, or has been running, for this long.
+# A pending repository request is shown to watchers after this long if it has hit an error.
 _VISIBLE_PROBLEM_MS = 1_000
+# A request that is merely slow is shown after this long.
 _VISIBLE_WAIT_MS = 5_000
-# The pause between two events about outages. It doubles, so that a bad link does not fill the event log.
+# The initial interval between outage events. It doubles each time, so that an unreliable link does not fill the log.
 _FIRST_OUTAGE_EVENT_PAUSE_S = 30.0
 
 
 class JobCancelled(Exception):
-    """A step has ended early, because its job is cancelled."""
+    """A step was aborted because its job was cancelled."""
 
 
 class JobRunner:
-    """Runs one job until its end is recorded, or until another coordinator has changed its document.
+    """Runs one job until its result is stored, or until another coordinator takes it over.
 
     Attributes:
-        job: the working state, which the handler changes. `save` and `commit` write it.
-        visible_job: the state for watchers. They see the end only after it is recorded.
-        cancellation: gets the reason when the job is cancelled.
+        job: the working state, which the handler modifies. `save` and `commit` write it to the cluster.
+        visible_job: the state that watchers see. It shows the result only after the result is stored.
+        cancellation: a future that resolves to the reason when the job is cancelled.
     """
 
     def __init__(self, store: JobStore, document: StoredDocument[Job]) -> None:
+        """Prepare to run a stored job, and publish its initial state to watchers through `feed`.
+
+        `document` is the job as last stored in the cluster, `job` is the working copy that the handler modifies, and
+        `visible_job` is what watchers see, which includes the result only after it is stored.
+        """
         self.document = document
         self.job = copy.deepcopy(document.value)
-        self.visible_job = self._saved_job = document.value
+        self.visible_job = document.value
         self.feed: ProgressFeed[Job] = ProgressFeed()
+
+        # Live progress is kept separately from `job`, because it is never stored.
         self._estimator = ProgressEstimator()
-        # It is not part of `job`, because it is never stored.
         self._step_progress: StepProgress | None = None
         self._repository_wait: RepositoryWait | None = None
+        # Repository outages are added to the job's events at doubling intervals.
         self._outage_event_pause_s = _FIRST_OUTAGE_EVENT_PAUSE_S
         self._next_outage_event_s = -math.inf
+
         self._store = store
         self._loop = asyncio.get_running_loop()
+        # Resolves to the reason when the job is cancelled.
         self.cancellation: asyncio.Future[str] = self._loop.create_future()
-        self._saved = asyncio.Event()
+
+        # The state that the background writer stores next, and the events that coordinate with the writer.
+        self._saved_job = document.value
+        self._write_pending = asyncio.Event()
         self._write_now = asyncio.Event()
         self._written = asyncio.Event()
+
+        # When the step last made progress, when it last reported a repository wait, and when this process last ran.
         self._progress_s = self._waiting_s = self._awake_s = self._loop.time()
+        # When this process last resumed after being suspended.
         self._suspension_end_s = -math.inf
+
         self._step_tasks: set[asyncio.Task[Any]] = set()
         if self.job.cancelling:
             self.cancellation.set_result("it was cancelled before a takeover")
         self._publish_state()
 
     async def run(self, run_job: Callable[[JobRunner], Awaitable[Job]]) -> None:
-        """Call `run_job`, and record its result. After a takeover, cancel the call wherever it waits."""
-        # Any caller may cause a takeover. The job must not fail because that caller has used up its threads.
+        """Call `run_job` and store its result. If another coordinator takes over the job, cancel the call."""
+        # This task inherits the identity of whichever caller triggered it. Run as the daemon instead, so that the job
+        # does not fail when that caller has used up its share of threads.
         PRINCIPAL.set(OWN_WORK)
         self._watch_for_suspension()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._write_saved_states())
-                end_job(self.job, await _convert_errors_to_result(run_job(self)))
+                result = await _convert_errors_to_result(run_job(self))
+                end_job(self.job, result)
                 self.save()
         except* JobTakenOver:
             log.warning("another coordinator has taken over a job", job=self.job.id)
         else:
-            log.info("a job has ended", job=self.job.id, user=self.job.user, result=self.job.error.reason or "OK")
+            log.info("job finished", job=self.job.id, user=self.job.user, result=self.job.error.reason or "OK")
             self.visible_job = self.document.value
             self.feed.publish(self.visible_job)
         finally:
             self._tick.cancel()
 
     def cancel(self, reason: str) -> None:
-        """Ask the job to end soon. It may still succeed."""
+        """Request cancellation. The job may still succeed if it is nearly finished."""
         if is_running(self.job) and not self.job.cancelling:
             self.job.cancelling = True
             self.cancellation.set_result(reason)
@@ -117,35 +142,38 @@ class JobRunner:
         self._save_soon()
 
     def publish_progress(self, counters: StepProgress | None) -> None:
-        """Tell all watchers how far the current step is. None: the step does not count its work now."""
+        """Publish the current step's progress to all watchers. Pass None if the step has no counters right now."""
         self._step_progress = None
         if counters is not None:
             self._step_progress = self._estimator.estimate(get_current_step(self.job), counters, self._loop.time())
         self._publish_state()
 
     def report_repository_wait(self, wait: RepositoryWait | None) -> None:
-        """Tell all watchers that the current step waits for its repository, or with None that it no longer does.
+        """Report that the current step is waiting for the repository, or pass None when the wait is over.
 
-        Each report of a wait restarts the timeout of the step, because the repository has its own deadlines.
+        Each reported wait restarts the step's timeout, because repository requests have their own deadlines. Watchers
+        see only waits that last a while, and errors are added to the job's event log at increasing intervals.
         """
         visible_wait = None
         if wait is not None:
             self._waiting_s = self._loop.time()
-            if wait.elapsed_ms >= (_VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS):
+            threshold_ms = _VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS
+            if wait.elapsed_ms >= threshold_ms:
                 visible_wait = wait
         if visible_wait == self._repository_wait:
             return
+
         self._repository_wait = visible_wait
         if visible_wait is not None and visible_wait.problem and self._waiting_s >= self._next_outage_event_s:
             self._next_outage_event_s = self._waiting_s + self._outage_event_pause_s
             self._outage_event_pause_s *= 2
             self.add_event(f"waiting for the repository: {visible_wait.operation}: {visible_wait.problem}")
-        # The estimate of the remaining time must include this wait.
+        # Publish the counters again, so that the estimated remaining time accounts for this wait.
         self.publish_progress(self._step_progress)
 
     @property
     def is_waiting_for_repository(self) -> bool:
-        """Whether watchers are told that the current step waits for its repository."""
+        """Whether the current step has been waiting for the repository long enough for watchers to see it."""
         return self._repository_wait is not None
 
     def _publish_state(self) -> None:
@@ -165,37 +193,47 @@ class JobRunner:
     def _save_soon(self) -> None:
         self._saved_job = copy.deepcopy(self.job)
         self._written.clear()
-        self._saved.set()
+        self._write_pending.set()
         self._publish_state()
 
     async def commit(self) -> None:
-        """Write the working state, and wait for that. If another coordinator has the job, this never returns."""
+        """Write the working state, and wait until it is stored. After a takeover, the caller is cancelled instead."""
         self.save()
         await self._written.wait()
 
     async def begin_next_attempt(self) -> None:
-        """Raise the number of the attempt. It is committed, so no two coordinators ever use the same number."""
+        """Increment and commit the attempt number, so that no two coordinators ever use the same number."""
         self.job.attempts += 1
         await self.commit()
 
     async def _write_saved_states(self) -> None:
+        """Keep writing the latest saved state to the cluster, until the job's final state is stored.
+
+        Each write is delayed briefly to batch changes, unless `_write_now` is set.
+
+        Raises:
+            JobTakenOver: another coordinator modified the stored job.
+        """
         while is_running(self.document.value):
-            await self._saved.wait()
+            await self._write_pending.wait()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_SAVE_DELAY_S):
                     await self._write_now.wait()
+
             job = self._saved_job
             try:
                 await self._store.compare_and_set(self.document, job)
             except (StaleVersion, UnknownRecord):
                 raise JobTakenOver(job_id=job.id) from None
             except QuiesceError as error:
-                # There is no limit: a coordinator that cannot write loses its leadership, and then abandons its jobs.
-                log.warning("the state of a job is not stored yet", job=job.id, error=error.message())
+                # Retries need no limit, because a coordinator that cannot write loses its lease and abandons its jobs.
+                log.warning("could not store the state of a job; retrying", job=job.id, error=error.message())
                 await asyncio.sleep(_WRITE_RETRY_S)
                 continue
+
+            # If a newer state was saved during the write, `commit` must keep waiting for the next write.
             if job is self._saved_job:
-                self._saved.clear()
+                self._write_pending.clear()
                 self._write_now.clear()
                 self._written.set()
 
@@ -208,12 +246,15 @@ class JobRunner:
         cancellable: bool = True,
         failure: asyncio.Future[QuiesceError] | None = None,
     ) -> Result:
-        """Perform one step, and return its result. Work that must end early is cancelled, but not awaited.
+        """Run `work` as the job's current step, and return its result.
+
+        The step is aborted by a timeout, by cancellation of the job, or when the `failure` future resolves to an error
+        (such as a lost lease). In these cases, `work` is cancelled without waiting for it to stop.
 
         Raises:
-            DeadlineExceeded: `timeout_s` have passed since the start, or since the last progress or wait.
-            JobCancelled: the job is cancelled, and the step is `cancellable`.
-            QuiesceError: the work has failed, or `failure` has got an error.
+            DeadlineExceeded: the step reported neither progress nor a repository wait for `timeout_s`.
+            JobCancelled: the job was cancelled, and the step is `cancellable`.
+            QuiesceError: the error from `work` or from `failure`.
         """
         self.job.step = step
         self._step_progress = None
@@ -221,48 +262,58 @@ class JobRunner:
         self._save_soon()
         self.report_progress()
         hit_failpoint(f"{self._kind_name}.{step}.before")
+
         task = asyncio.create_task(work)
         self._step_tasks.add(task)
         task.add_done_callback(self._reap_step_task)
-        awaited: list[asyncio.Future[Any] | None] = [task, failure, self.cancellation if cancellable else None]
+        awaited: set[asyncio.Future[Any]] = {task}
+        if failure is not None:
+            awaited.add(failure)
+        if cancellable:
+            awaited.add(self.cancellation)
+
         try:
             while not task.done():
                 if cancellable and self.cancellation.done():
                     raise JobCancelled(self.cancellation.result())
                 if failure is not None and failure.done():
                     raise failure.result()
-                if (remaining_s := round(timeout_s - self.silent_s, 3)) <= 0:
-                    raise DeadlineExceeded(operation=f"The step {step} of the {self._kind_name}", seconds=timeout_s)
-                await asyncio.wait(set(filter(None, awaited)), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
+                remaining_s = round(timeout_s - self.silent_s, 3)
+                if remaining_s <= 0:
+                    raise DeadlineExceeded(operation=f"The {step} step of the {self._kind_name}", seconds=timeout_s)
+                await asyncio.wait(awaited, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
+
         try:
             result = task.result()
         except (QuiesceError, ChildFailed):
             raise
         except Exception as bug:
-            # The job must handle it like any failure of this step. For example, a manifest may have been written.
+            # Treat a bug like any other failure, so that the job cleans up. The step may have written a manifest.
             raise _wrap_bug(bug) from bug
         hit_failpoint(f"{self._kind_name}.{step}.after")
         return result
 
     @contextlib.contextmanager
     def outlast_outages(self, location: str) -> Iterator[None]:
-        """Keep the current step from timing out while a request of this process to a bucket is pending in the block."""
+        """Within the block, keep the current step from timing out while this process has a pending bucket request."""
 
         def report_wait(wait: RepositoryWait | None) -> None:
-            # After a cancel, a step that cannot be interrupted only gets its own timeout.
+            # Once the job is cancelled, stop extending the timeout, so that an uninterruptible step also finishes.
             self.report_repository_wait(None if self.job.cancelling else wait)
 
         with contextlib.ExitStack() as stack:
-            if (link := get_link(location)).is_bucket:
-                stack.callback(asyncio.create_task(link.watch_waits(report_wait)).cancel)
+            link = get_link(location)
+            if link.is_bucket:
+                watch_task = asyncio.create_task(link.watch_waits(report_wait))
+                stack.callback(watch_task.cancel)
             yield
 
     def _reap_step_task(self, task: asyncio.Task[Any]) -> None:
         self._step_tasks.discard(task)
         if not task.cancelled():
-            # Otherwise asyncio reports an error that no code has read.
+            # Retrieve the exception, because asyncio would otherwise log it as never retrieved.
             task.exception()
 
     def report_progress(self) -> None:
@@ -271,7 +322,7 @@ class JobRunner:
 
     @property
     def idle_s(self) -> float:
-        """The seconds since the last progress, without those in which this process was suspended."""
+        """The seconds since the last progress, excluding any time during which this process was suspended."""
         return self._read_clock_s() - self._progress_s
 
     @property
@@ -281,7 +332,7 @@ class JobRunner:
 
     @property
     def was_just_suspended(self) -> bool:
-        """Whether a suspension of this process may be the cause of an error that has just occurred."""
+        """Whether this process resumed from a suspension so recently that it may have caused the current error."""
         return self._read_clock_s() - self._suspension_end_s < _AFTER_SUSPENSION_S
 
     def _watch_for_suspension(self) -> None:
@@ -289,6 +340,7 @@ class JobRunner:
         self._tick = self._loop.call_later(_TICK_S, self._watch_for_suspension)
 
     def _read_clock_s(self) -> float:
+        """Return the monotonic time. If the process was suspended since the last call, extend the step's timeout."""
         now_s = self._loop.time()
         pause_s = now_s - self._awake_s
         self._awake_s = now_s
@@ -308,7 +360,7 @@ async def _convert_errors_to_result(result: Awaitable[Job]) -> Job:
         return await result
     except QuiesceError as error:
         return build_failure(error)
-    except Exception as bug:  # noqa: BLE001 - an unexpected error must not leave the job running for ever
+    except Exception as bug:  # noqa: BLE001 - an unexpected error must not leave the job running forever
         return build_failure(_wrap_bug(bug))
 
 
@@ -318,14 +370,18 @@ def _wrap_bug(bug: Exception) -> QuiesceError:
 
 
 def append_event(job: Job, text: str) -> None:
-    """Add a line to the event log of a job, unless it is empty or repeats the last line."""
+    """Add a line to a job's event log, unless the line is empty or repeats the last one, or the log is full."""
     events = job.events
-    if text and len(events) < EVENT_LIMIT and not (events and events[-1].text == text):
-        events.add(at_ms=max(clock_ms(), events[-1].at_ms if events else 0), step=job.step, text=text)
+    is_repeated = bool(events) and events[-1].text == text
+    if text and len(events) < EVENT_LIMIT and not is_repeated:
+        # Keep the timestamps in order even if the clock jumps backwards.
+        previous_ms = events[-1].at_ms if events else 0
+        events.add(at_ms=max(clock_ms(), previous_ms), step=job.step, text=text)
 
 
 def end_job(job: Job, result: Job) -> None:
-    """Put its result into a job."""
+    """Merge a result into a job, and mark the job as finished."""
     job.MergeFrom(result)
-    job.step, job.ended_ms = "done", max(clock_ms(), job.started_ms)
+    job.step = "done"
+    job.ended_ms = max(clock_ms(), job.started_ms)
     append_event(job, JobState.Name(job.state).removeprefix("JOB_STATE_").lower())

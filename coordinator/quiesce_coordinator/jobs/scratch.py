@@ -21,27 +21,28 @@ log = structlog.get_logger("scratch")
 
 
 class ScratchDirectory:
-    """A private directory, with an entry named `KIND-…` for each use. It is locked while it has entries.
+    """A private directory that hands out temporary subdirectories, called entries, named `KIND-…`.
 
-    Whoever takes the lock removes the entries that a crashed coordinator has left. All methods block, and may raise
-    FileUnusable, DirectoryInUse or DiskFailed. Any thread may call them.
+    The directory is locked while any entry is in use. On acquiring the lock, entries that a crashed coordinator left
+    behind are removed. All methods are blocking and thread-safe, and can raise FileUnusable, DirectoryInUse or
+    DiskFailed.
     """
 
     def __init__(self, path: Path, kind: str = "entry") -> None:
         self.path = path
         self._kind = kind
         self._mutex = threading.Lock()
-        # Each entry has a duplicate of the lock's descriptor, so the lock ends with the last entry.
+        # Each entry holds a duplicate of the lock's file descriptor, so the lock is released with the last entry.
         self._locks: dict[Path, int] = {}
 
     @contextlib.contextmanager
     def allocate(self) -> Iterator[Path]:
-        """Provide an entry while the block runs. If it cannot be removed afterwards, it becomes a leftover."""
+        """Create an entry for the duration of the block. If it cannot be removed afterwards, it is cleaned up later."""
         entry = self.create()
         try:
             yield entry
         finally:
-            with warn_on_error("temporary files are not removed", QuiesceError):
+            with warn_on_error("could not remove temporary files", QuiesceError):
                 self.remove(entry)
 
     def create(self) -> Path:
@@ -66,20 +67,22 @@ class ScratchDirectory:
                 os.close(self._locks.pop(entry))
 
     def remove_leftovers(self) -> None:
-        """Free the space of leftovers now, and not at the next use. Does not create the directory."""
+        """Remove leftover entries now instead of at the next use. Does nothing if the directory does not exist."""
         if self.path.exists():
             self.remove(self.create())
 
     @contextlib.contextmanager
     def _hold_lock(self) -> Iterator[int]:
+        """Yield a file descriptor that holds the lock. If the lock is newly acquired, remove leftover entries first."""
         if self._locks:
             yield next(iter(self._locks.values()))
             return
         lock = lock_private_directory(self.path, f"{self._kind}.lock")
         try:
-            # Only entries: the user may have named a directory with other files in it. `rmtree` follows no link.
+            # Remove only our entries, because the configured directory may contain other files. `rmtree` does not
+            # follow symbolic links.
             for leftover in self.path.glob(f"{self._kind}-*"):
-                log.warning("removing files of an earlier coordinator", directory=str(leftover))
+                log.warning("removing temporary files left by a previous coordinator", directory=str(leftover))
                 shutil.rmtree(leftover, ignore_errors=True)
             yield lock
         finally:

@@ -1,4 +1,4 @@
-"""Directories for the files that callers send and fetch. Each caller gets a share of their number and their size."""
+"""Temporary storage for uploads and downloads. Each caller gets a fair share of the directories and of the space."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class Spool:
     """Provides directories for temporary files.
 
     Args:
-        path: the parent directory. It is created at its first use.
-        admission: gets the two pools of this spool.
-        name: what a directory is for, in the singular. The names of the pools begin with it.
-        max_bytes: maximum bytes of all directories together.
-        max_directories: maximum number of directories at a time.
+        path: the parent directory, which is created on first use.
+        admission: used to create the two pools that limit directories and bytes.
+        name: the prefix of the pool names, such as `upload`.
+        max_bytes: the maximum total size of all directories.
+        max_directories: the maximum number of directories at a time.
     """
 
     def __init__(
@@ -58,16 +58,16 @@ class SpoolDirectory:
         self._size = size
 
     def reserve_bytes(self, size: int) -> None:
-        """Add to the size of this directory. Raises SpoolFull."""
+        """Reserve `size` more bytes for this directory. Raises SpoolFull."""
         self._size.resize(self._size.amount + size)
 
     def reserve_up_to(self, total_bytes: int) -> None:
-        """Update the size of this directory after a child process has written to it. Raises SpoolFull."""
+        """Grow the reservation to `total_bytes` after a child process wrote to the directory. Raises SpoolFull."""
         self._size.resize(max(self._size.amount, total_bytes))
 
 
 def append_to_file(file: IO[bytes], data: bytes) -> None:
-    """Write bytes to a file; blocks. Raises DiskFailed."""
+    """Append bytes to a file with a blocking write. Raises DiskFailed."""
     try:
         file.write(data)
     except OSError as error:

@@ -1,4 +1,8 @@
-"""A backup policy: its settings, and the state of its backups, drills and copies. Pure."""
+"""The stored state of a backup policy: its settings, and the status of its backups, drills and copies.
+
+A run is one backup or restore drill that a policy starts. All classes here are immutable, so their methods return
+modified copies.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from enum import StrEnum
-from functools import partial
 from zoneinfo import ZoneInfo
 
 from quiesce.text import DAY_MS, format_time
@@ -28,7 +31,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 EVENT_LIMIT = 50
 SUGGESTED_NAME = "nightly"
-# For a policy whose drills only run on request. No drill is ever due, and the first failure raises an alarm.
+# A placeholder for policies without a drill schedule. Its timing is unused, and the first failure raises an alarm.
 _ON_REQUEST = Schedule(name="", timing=FixedInterval(DAY_MS), retry=RunRetry(attempts=0))
 
 
@@ -41,36 +44,37 @@ class RunKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PolicyRuns:
-    """The backups of a policy, or its drills: their timetable, the latest run, and the latest results."""
+    """The state of either a policy's backups or its drills: the timetable, the latest run, and the latest results."""
 
     table: Timetable
-    # The running job or drill, or the last one.
+    # The job id of the current or most recent run.
     run_id: str = ""
     last_success_ms: int = 0
     last_error: str = ""
-    # Runs are due from this time on: when the policy was created, resumed, or got another schedule.
+    # When the policy was created, resumed or rescheduled. No run is due before this time.
     since_ms: int = 0
 
     def restart_schedule(self, now_ms: int) -> PolicyRuns:
-        """Return the state under a new schedule, or after a pause. Earlier times do not count as missed."""
-        return replace(self, table=replace(self.table, decided_ms=max(self.table.decided_ms, now_ms)), since_ms=now_ms)
+        """Restart the schedule after a change or a pause. Runs due before `now_ms` do not count as missed."""
+        table = replace(self.table, decided_ms=max(self.table.decided_ms, now_ms))
+        return replace(self, table=table, since_ms=now_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyState:
-    """How far the snapshots of a policy are copied to one repository."""
+    """The progress of copying a policy's snapshots to one repository."""
 
     repository: str
-    # The newest snapshot when the repository last had all of them, and its log index. Only later snapshots are copied.
-    # Otherwise copies that retention has deleted would be made again.
+    # The id and log index of the newest snapshot at the time of the last complete copy. Only later snapshots are
+    # copied, because copies that retention deleted would otherwise be recreated.
     snapshot_id: str = ""
     index: int = 0
     last_success_ms: int = 0
-    # The id of the repository that got the copies. Empty: unknown.
+    # The id of the repository that received the copies, or empty if unknown.
     repository_id: str = ""
 
     def is_for_other_repository(self, repository_id: str) -> bool:
-        """Return whether the copies went to another repository than this one, which has none of them."""
+        """Return whether the copies went to a repository with a different id, so that this state does not apply."""
         return bool(self.repository_id and repository_id) and self.repository_id != repository_id
 
 
@@ -88,32 +92,32 @@ class BackupPolicy:
 
     spec: PolicySpec
     backups: PolicyRuns
-    # None: the policy has never had drills.
+    # None if the policy has never had drills.
     drills: PolicyRuns | None = None
     events: tuple[PolicyEvent, ...] = ()
-    # The latest snapshot that a backup has put into the first repository.
+    # The latest snapshot that a backup wrote to the policy's first repository.
     last_snapshot_id: str = ""
     copies: tuple[CopyState, ...] = ()
 
     @classmethod
     def from_spec(cls, spec: PolicySpec, now_ms: int) -> BackupPolicy:
-        """Return a new policy. Its first runs are the next ones that are due."""
+        """Return a new policy whose schedules start at `now_ms`."""
         runs = PolicyRuns(Timetable(decided_ms=now_ms), since_ms=now_ms)
         return cls(spec, runs, drills=runs if spec.HasField("drill") else None)
 
     @property
     def paused(self) -> bool:
-        """Whether no run starts by itself."""
+        """Whether scheduled runs are paused."""
         return self.backups.table.paused
 
     @property
     def is_paused_since_restore(self) -> bool:
-        """Whether the policy came back with a restore, and was never resumed."""
+        """Whether the policy was restored with the cluster, and has not been resumed since."""
         return self.paused and not self.backups.since_ms
 
     @property
     def repositories(self) -> list[str]:
-        """The names of its repositories. Backups and drills use the first one."""
+        """The names of the policy's repositories. Backups and drills use the first one."""
         return list_repository_names(self.spec)
 
     def has_exhausted_retries(self, kind: RunKind) -> bool:
@@ -122,19 +126,17 @@ class BackupPolicy:
         return runs is not None and runs.table.failures > self.get_schedule(kind).retry.attempts
 
     def get_copy_state(self, repository: str) -> CopyState:
-        """Return how far the snapshots are copied to a repository."""
+        """Return the progress of the copies to a repository."""
         return next((state for state in self.copies if state.repository == repository), CopyState(repository))
 
     def with_copy_state(self, state: CopyState) -> BackupPolicy:
-        """Return the policy with a new state of one repository."""
-        return replace(
-            self,
-            copies=(*(other_state for other_state in self.copies if other_state.repository != state.repository), state),
-        )
+        """Return the policy with the copy state of one repository replaced."""
+        other_states = [other for other in self.copies if other.repository != state.repository]
+        return replace(self, copies=(*other_states, state))
 
     @property
     def retention_repositories(self) -> tuple[str, ...]:
-        """The repositories to which the retention rules apply. Not those that do not have all snapshots yet."""
+        """The repositories that retention applies to. A copy target is included only after its first complete copy."""
         primary, *copy_targets = self.repositories
         return primary, *(repository for repository in copy_targets if self.get_copy_state(repository).snapshot_id)
 
@@ -143,16 +145,16 @@ class BackupPolicy:
         return bool(self.last_snapshot_id) and self.get_copy_state(repository).snapshot_id != self.last_snapshot_id
 
     def get_runs(self, kind: RunKind) -> PolicyRuns | None:
-        """Return the backups or the drills."""
+        """Return the state of the policy's backups or drills."""
         return self.backups if kind is RunKind.BACKUP else self.drills
 
     def with_runs(self, kind: RunKind, **changes: object) -> BackupPolicy:
-        """Return the policy after a change of `PolicyRuns`."""
+        """Return the policy with the given `PolicyRuns` fields replaced, for either its backups or its drills."""
         runs = replace(self.get_runs(kind) or PolicyRuns(Timetable(decided_ms=0)), **changes)  # type: ignore[arg-type]
         return replace(self, backups=runs) if kind is RunKind.BACKUP else replace(self, drills=runs)
 
     def is_scheduled(self, kind: RunKind) -> bool:
-        """Whether runs start by themselves."""
+        """Return whether runs of this kind start automatically."""
         return (
             not self.paused
             and self.get_runs(kind) is not None
@@ -166,7 +168,7 @@ class BackupPolicy:
         return build_schedule(self.spec.drill.schedule, self.spec.name) if self.spec.HasField("drill") else _ON_REQUEST
 
     def compute_next_run_ms(self, kind: RunKind, now_ms: int) -> int:
-        """Return when the next run is due; 0: never."""
+        """Return when the next run is due, or 0 if none is scheduled."""
         runs = self.get_runs(kind)
         if runs is None or not self.is_scheduled(kind):
             return 0
@@ -183,12 +185,13 @@ class BackupPolicy:
         runs = self.get_runs(kind)
         if runs is None or not self.is_scheduled(kind):
             return 0
-        return max(0, now_ms - self.get_schedule(kind).find_next_ms(max(runs.last_success_ms, runs.since_ms)))
+        due_ms = self.get_schedule(kind).find_next_ms(max(runs.last_success_ms, runs.since_ms))
+        return max(0, now_ms - due_ms)
 
     def with_spec(self, spec: PolicySpec, now_ms: int, changed_fields: str) -> BackupPolicy:
-        """Return the policy with other settings. Its event log and a running job stay.
+        """Return the policy with new settings, keeping its event log and any running job.
 
-        Times before the change do not count as missed under the new schedule.
+        A changed schedule restarts at `now_ms`, so earlier times do not count as missed. `changed_fields` is logged.
         """
         backups = self.backups
         drills = self.drills
@@ -199,7 +202,9 @@ class BackupPolicy:
         if is_rescheduled and not self.is_paused_since_restore:
             backups = backups.restart_schedule(now_ms)
         if spec.HasField("drill") and spec.drill != self.spec.drill:
-            drills = (drills or PolicyRuns(Timetable(decided_ms=now_ms))).restart_schedule(now_ms)
+            drills = drills or PolicyRuns(Timetable(decided_ms=now_ms))
+            drills = drills.restart_schedule(now_ms)
+
         # Drills use the newest snapshot in the first repository. A new first repository has none yet.
         last_snapshot_id = self.last_snapshot_id if spec.repository == self.spec.repository else ""
         policy = replace(self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last_snapshot_id)
@@ -210,19 +215,20 @@ class BackupPolicy:
         return self.with_runs(RunKind.BACKUP, table=self.backups.table.pause()).with_event(now_ms, "paused")
 
     def resume(self, now_ms: int) -> BackupPolicy:
-        """Return the policy after a pause. Runs that became due during the pause do not count as missed."""
-        policy = replace(self, drills=self.drills and self.drills.restart_schedule(now_ms))
-        if self.paused:
-            backups = replace(self.backups, table=self.backups.table.resume(now_ms), since_ms=now_ms)
-            policy = replace(policy, backups=backups)
-        return policy.with_event(now_ms, "resumed")
+        """Return the policy with its schedule resumed. Runs that became due during the pause do not count as missed."""
+        if not self.paused:
+            # Restarting the schedules would silence the alarm about an overdue run.
+            return self
+        drills = None if self.drills is None else self.drills.restart_schedule(now_ms)
+        backups = replace(self.backups, table=self.backups.table.resume(now_ms), since_ms=now_ms)
+        return replace(self, backups=backups, drills=drills).with_event(now_ms, "resumed")
 
     def reset_for_restored_cluster(self) -> BackupPolicy:
-        """Return the policy for a cluster that is restored from a snapshot: paused, without runs.
+        """Return the policy as a restored cluster should receive it: paused, and without any run history.
 
         Otherwise the restored cluster would write to the repositories of the original cluster, and delete from them.
         """
-        text = "restored with the cluster, and paused. Check its repositories, and resume it"
+        text = "restored with the cluster and paused. Check the policy's repositories, then resume it"
         return BackupPolicy(
             self.spec,
             PolicyRuns(Timetable(decided_ms=0, paused=True)),
@@ -231,7 +237,7 @@ class BackupPolicy:
         )
 
     def with_event(self, now_ms: int, text: str) -> BackupPolicy:
-        """Return the policy with another line in its event log, unless the last line is the same."""
+        """Return the policy with a line appended to its event log, unless it repeats the last line."""
         if self.events and self.events[-1].text == text:
             return self
         return replace(self, events=(*self.events, PolicyEvent(now_ms, text))[-EVENT_LIMIT:])
@@ -239,51 +245,55 @@ class BackupPolicy:
     def apply_decisions(
         self, kind: RunKind, table: Timetable, decisions: list[ScheduleDecision], now_ms: int
     ) -> BackupPolicy:
-        """Return the policy with these decisions about its runs. A run that starts gets its id before it exists."""
+        """Return the policy with a new timetable, and with an event for each scheduling decision.
+
+        The id of a starting run is recorded here, before its job is created.
+        """
         policy = self.with_runs(kind, table=table)
-        format_local_time = partial(format_time, zone=ZoneInfo(self.spec.schedule.zone))
+        zone = ZoneInfo(self.spec.schedule.zone)
         for decision in decisions:
-            match decision:
-                case StartRun(moment_ms, attempt):
-                    name = self.spec.name if kind is RunKind.BACKUP else f"{self.spec.name}-drill"
-                    policy = policy.with_runs(kind, run_id=build_run_id(name, moment_ms, attempt))
-                    text = f"{kind} of {format_local_time(moment_ms)} starts" + (
-                        f", attempt {attempt + 1}" if attempt else ""
-                    )
-                case SkipRuns(first_ms, last_ms, reason):
-                    span = (
-                        format_local_time(first_ms)
-                        if first_ms == last_ms
-                        else f"{format_local_time(first_ms)} to {format_local_time(last_ms)}"
-                    )
-                    text = f"no {kind} for {span}: {reason}"
-                case CancelRun(reason):
-                    text = f"the current {kind} is cancelled: {reason}"
-                case RaiseAlarm(moment_ms, failures):
-                    text = (
-                        f"ALARM: {failures} failed in a row, "
-                        f"the last one is the {kind} of {format_local_time(moment_ms)}"
-                    )
-            policy = policy.with_event(now_ms, text)
+            if isinstance(decision, StartRun):
+                name = self.spec.name if kind is RunKind.BACKUP else f"{self.spec.name}-drill"
+                policy = policy.with_runs(kind, run_id=build_run_id(name, decision.due_ms, decision.attempt))
+            policy = policy.with_event(now_ms, _describe_decision(kind, decision, zone))
         return policy
 
 
+def _describe_decision(kind: RunKind, decision: ScheduleDecision, zone: ZoneInfo) -> str:
+    """Return the event log line for a scheduling decision, with its times in the policy's time zone."""
+    match decision:
+        case StartRun(due_ms, attempt):
+            text = f"starting the {kind} due at {format_time(due_ms, zone=zone)}"
+            return f"{text}, attempt {attempt + 1}" if attempt else text
+        case SkipRuns(first_ms, last_ms, reason):
+            period = format_time(first_ms, zone=zone)
+            if last_ms != first_ms:
+                period += f" to {format_time(last_ms, zone=zone)}"
+            return f"no {kind} for {period}: {reason}"
+        case CancelRun(reason):
+            return f"cancelling the current {kind}: {reason}"
+        case RaiseAlarm(due_ms, failures):
+            due_time = format_time(due_ms, zone=zone)
+            return f"ALARM: the {kind} due at {due_time} failed (consecutive failures: {failures})"
+
+
 def find_continuous_policy(policies: Iterable[BackupPolicy]) -> BackupPolicy | None:
-    """Return the policy with continuous backup. A cluster has one at most."""
+    """Return the policy with continuous backup, or None. A cluster has at most one."""
     return next((policy for policy in policies if policy.spec.continuous_ms), None)
 
 
 def choose_main_repository(policies: Iterable[BackupPolicy], replication: Replication) -> str:
-    """Return the name of the repository for commands that name none.
+    """Return the name of the repository to use when a command does not specify one.
 
     It is `default`, unless the policies back up only to other repositories. A standby uses the repository that it
-    follows, also after its promotion, until a policy is resumed.
+    follows, and keeps using it after a promotion until a policy is resumed.
     """
     own_policies = [policy for policy in policies if not policy.is_paused_since_restore]
     if any(policy.repositories[0] == DEFAULT_REPOSITORY for policy in own_policies):
         return DEFAULT_REPOSITORY
     if own_policies:
-        return (find_continuous_policy(own_policies) or own_policies[0]).repositories[0]
+        main_policy = find_continuous_policy(own_policies) or own_policies[0]
+        return main_policy.repositories[0]
     # The backups of a staging cluster must not go into production's repository.
     if replication.HasField("source") and not replication.source.staging:
         return replication.source.repository
@@ -291,7 +301,7 @@ def choose_main_repository(policies: Iterable[BackupPolicy], replication: Replic
 
 
 def list_copy_routes(policies: Iterable[BackupPolicy], find_location: Callable[[str], str]) -> set[tuple[str, str]]:
-    """Return the addresses (source, target) between which policies copy their snapshots, without unknown ones."""
+    """Return the (source, target) address pairs of all snapshot copies. Repositories that are unknown are skipped."""
     routes = (
         (find_location(policy.spec.repository), find_location(name))
         for policy in policies
@@ -301,7 +311,7 @@ def list_copy_routes(policies: Iterable[BackupPolicy], find_location: Callable[[
 
 
 def format_suggested_policy(name: str = SUGGESTED_NAME, *, continuous: bool = True) -> str:
-    """Return the command that creates the recommended policy. The guides and the Helm chart have the same command."""
+    """Return the command that creates the recommended policy. Keep it in sync with the guides and the Helm chart."""
     window = "--continuous 7d" if continuous else "--keep-within 48h"
     retention = f"{window} --keep-daily 14 --keep-monthly 12"
     return f'quiesce policies create {name} --cron "30 2 * * *" {retention} --drill-cron "0 5 * * 0"'

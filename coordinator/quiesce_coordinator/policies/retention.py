@@ -1,6 +1,7 @@
-"""Decides which snapshots to keep, and explains why. Pure: it does not remove anything.
+"""Decides which snapshots to keep, and explains why. This module only plans; `upkeep/pruner.py` deletes.
 
-In doubt a snapshot is kept. It is removed only if every rule, pin and guarantee allows it.
+Every rule, pin and guarantee that applies to a snapshot adds a reason to keep it. A snapshot is removed only if it has
+no such reason, and it is kept whenever there is doubt.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import takewhile
+from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 from quiesce.limits import COPY_WAIT_DAYS
@@ -17,44 +19,53 @@ from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 
-# The clocks of a cluster and its coordinator may differ by this much. A later time of a snapshot is in the future.
+
+class PeriodRule(NamedTuple):
+    """A retention rule that keeps the newest snapshot of each calendar period, such as `--keep-daily`."""
+
+    # The field of `RetentionRules` that holds the number of periods to keep.
+    name: str
+    max_period_ms: int
+    # Maps a local time to a value that identifies its period.
+    get_period: Callable[[datetime], object]
+
+
+# The tolerated clock skew between cluster and coordinator. Beyond it, a snapshot's time counts as being in the future.
 _CLOCK_SKEW_MS = 300_000
-# For each periodic rule: its field, the length of its longest period, and the period of a local time.
-PERIOD_RULES: Sequence[tuple[str, int, Callable[[datetime], object]]] = (
-    # When the clock is set back, the repeated hour counts as two periods.
-    ("hourly", 3_600_000, lambda local_time: int(local_time.timestamp()) // 3600),
-    ("daily", DAY_MS, datetime.date),
-    ("weekly", 7 * DAY_MS, lambda local_time: local_time.isocalendar()[:2]),
-    ("monthly", 31 * DAY_MS, lambda local_time: (local_time.year, local_time.month)),
-    ("yearly", 366 * DAY_MS, lambda local_time: local_time.year),
+PERIOD_RULES = (
+    # When daylight saving time ends, the repeated hour counts as two periods.
+    PeriodRule("hourly", 3_600_000, lambda local_time: int(local_time.timestamp()) // 3600),
+    PeriodRule("daily", DAY_MS, datetime.date),
+    PeriodRule("weekly", 7 * DAY_MS, lambda local_time: local_time.isocalendar()[:2]),
+    PeriodRule("monthly", 31 * DAY_MS, lambda local_time: (local_time.year, local_time.month)),
+    PeriodRule("yearly", 366 * DAY_MS, lambda local_time: local_time.year),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class RetentionCandidate:
-    """A snapshot, as retention sees it.
-
-    Times are Unix milliseconds: of the log position, and of its verification; 0: never.
-    """
+    """The facts about a snapshot that retention needs. Times are Unix milliseconds."""
 
     snapshot_id: str
+    # The time of the snapshot's log position.
     at_ms: int
+    # When a restore drill verified the snapshot, or 0 if none has.
     verified_ms: int = 0
-    # Whether all its objects exist. An incomplete snapshot counts for no rule.
+    # Whether all its objects exist. An incomplete snapshot does not count towards any rule.
     intact: bool = True
-    # None: all databases of the cluster.
+    # None if the snapshot contains all databases.
     databases: frozenset[str] | None = None
-    # The index of its log position; 0: it is from the log of another cluster.
+    # The index of its log position, or 0 if it comes from another cluster's log.
     log_index: int = 0
-    # Whether `quiesce policies run` made it, and not the schedule.
+    # Whether it was created by `quiesce policies run` rather than by the schedule.
     manual: bool = False
-    # The repositories that still wait for a copy of it.
+    # The repositories to which it has not been copied yet.
     pending_copies: tuple[str, ...] = ()
-    # Why the recovery window needs it. Empty: it does not.
+    # Why the recovery window needs the snapshot, or empty if it does not.
     window_reason: str = ""
 
     def contains_databases(self, databases: frozenset[str] | None) -> bool:
-        """Return whether the snapshot contains these databases."""
+        """Return whether the snapshot contains these databases. None stands for all databases."""
         return self.databases is None or (databases is not None and databases <= self.databases)
 
 
@@ -64,13 +75,16 @@ def keeps_all(rules: RetentionRules) -> bool:
 
 
 def _has_period_rule(rules: RetentionRules) -> bool:
-    return any(getattr(rules, name) for name, _, _ in PERIOD_RULES)
+    return any(getattr(rules, rule.name) for rule in PERIOD_RULES)
 
 
 def plan_retention(
     snapshots: Sequence[RetentionCandidate], spec: PolicySpec, pins: Mapping[str, str], now_ms: int
 ) -> list[RetentionDecision]:
-    """Return a decision for each snapshot of one policy in one repository, newest first.
+    """Decide whether to keep each snapshot of one policy in one repository. Return the decisions newest first.
+
+    The function collects the reasons to keep each snapshot: pins, retention rules, the guaranteed minimum, and the
+    recovery window. Damaged and future-dated snapshots are always kept, but do not count towards any rule.
 
     Args:
         snapshots: all snapshots, in any order.
@@ -88,20 +102,26 @@ def plan_retention(
         if keeps_all(spec.retention):
             snapshot_reasons.append("the policy has no retention rules")
         if not snapshot.intact:
-            snapshot_reasons.append("it is damaged, and no rule applies to it. Check it, then delete it by hand")
+            snapshot_reasons.append("it is damaged, so retention rules do not apply. Check it, then delete it manually")
         elif snapshot.at_ms > now_ms + _CLOCK_SKEW_MS:
-            # As in restic. It is unknown which clock is wrong, so the snapshot neither goes nor replaces another one.
+            # As in restic: we cannot tell which clock is wrong, so the snapshot is kept and displaces no other.
             snapshot_reasons.append(
-                "its time is in the future, and no rule applies to it. Check the clocks, then delete it by hand"
+                "its time is in the future, so retention rules do not apply. Check the clocks, then delete it manually"
             )
         else:
             usable.append(snapshot)
-    # If a clock was wrong, the order of the log differs from that of the times. A snapshot stays if either keeps it.
-    for ordered in (usable, sorted(usable, key=lambda snapshot: snapshot.log_index, reverse=True)):
-        for snapshot_id, snapshot_reasons in _apply_rules(ordered, spec, now_ms).items():
-            if ordered is usable or not reasons[snapshot_id]:
-                reasons[snapshot_id] += snapshot_reasons
-        _keep_minimum(ordered, spec.retention, reasons)
+
+    for snapshot_id, matched_rules in _apply_rules(usable, spec, now_ms).items():
+        reasons[snapshot_id] += matched_rules
+    _keep_minimum(usable, spec.retention, reasons)
+
+    # If a clock was ever wrong, log order differs from time order. Also keep what the rules select in log order.
+    in_log_order = sorted(usable, key=lambda snapshot: snapshot.log_index, reverse=True)
+    for snapshot_id, matched_rules in _apply_rules(in_log_order, spec, now_ms).items():
+        if not reasons[snapshot_id]:
+            reasons[snapshot_id] += matched_rules
+    _keep_minimum(in_log_order, spec.retention, reasons)
+
     for snapshot in usable:
         if snapshot.window_reason:
             reasons[snapshot.snapshot_id].append(snapshot.window_reason)
@@ -109,32 +129,37 @@ def plan_retention(
 
 
 def _decide_snapshot(snapshot: RetentionCandidate, reasons: list[str], now_ms: int) -> RetentionDecision:
-    """Return the decision for a snapshot. One that has no reasons to stay still waits for its copies."""
+    """Return the decision for a snapshot. Even without other reasons, it is kept for a while if a copy is pending."""
     keep = bool(reasons)
     targets = ", ".join(snapshot.pending_copies)
     if not keep:
         keep = bool(targets) and now_ms - snapshot.at_ms < COPY_WAIT_DAYS * DAY_MS
         if keep:
-            reasons = [f"it waits for its copy to {targets}, for {COPY_WAIT_DAYS} days at most"]
+            reasons = [f"it is kept for up to {COPY_WAIT_DAYS} days until it is copied to {targets}"]
         else:
-            reasons = ["no rule of the policy keeps it"]
-            reasons += [f"the copy to {targets} was not complete after {COPY_WAIT_DAYS} days"] if targets else []
+            reasons = ["no retention rule keeps it"]
+            if targets:
+                reasons.append(f"the copy to {targets} was not complete after {COPY_WAIT_DAYS} days")
     return RetentionDecision(snapshot_id=snapshot.snapshot_id, at_ms=snapshot.at_ms, keep=keep, reasons=reasons)
 
 
 def _apply_rules(newest_first: Sequence[RetentionCandidate], spec: PolicySpec, now_ms: int) -> dict[str, list[str]]:
-    """Return the rules that keep each snapshot, by id.
+    """Return the rules that keep each snapshot, keyed by snapshot id.
 
-    An operator often starts a run after a mistake. So scheduled snapshots are judged as if there were no manual ones.
+    Operators often start a manual backup after a mistake, and it must not displace the good snapshots from before.
+    Scheduled snapshots are therefore evaluated as if there were no manual ones.
     """
     reasons: dict[str, list[str]] = defaultdict(list)
-    for snapshot, rule in _match_rules([snapshot for snapshot in newest_first if not snapshot.manual], spec, now_ms):
+    scheduled = [snapshot for snapshot in newest_first if not snapshot.manual]
+    for snapshot, rule in _match_rules(scheduled, spec, now_ms):
         reasons[snapshot.snapshot_id].append(rule)
     for snapshot, rule in _match_rules(newest_first, spec, now_ms):
         if snapshot.manual:
             reasons[snapshot.snapshot_id].append(rule)
+
     if _has_period_rule(spec.retention):
-        # A period keeps only its last snapshot. Without this, a manual run would replace an earlier one of the day.
+        # A period keeps only its newest snapshot, so a manual backup would otherwise displace an earlier manual backup
+        # from the same day.
         for snapshot in takewhile(lambda snapshot: snapshot.manual, newest_first):
             if not reasons[snapshot.snapshot_id]:
                 reasons[snapshot.snapshot_id].append("a manual run, kept until the next scheduled backup")
@@ -144,33 +169,41 @@ def _apply_rules(newest_first: Sequence[RetentionCandidate], spec: PolicySpec, n
 def _match_rules(
     newest_first: Sequence[RetentionCandidate], spec: PolicySpec, now_ms: int
 ) -> Iterator[tuple[RetentionCandidate, str]]:
-    """Yield a snapshot and the name of a rule for each rule that keeps the snapshot."""
+    """Yield a (snapshot, rule description) pair for each retention rule that keeps a snapshot."""
     rules = spec.retention
     zone = ZoneInfo(spec.schedule.zone)
     for number, snapshot in enumerate(newest_first[: rules.keep_last], 1):
         yield snapshot, f"last {number} of {rules.keep_last}"
+
     for snapshot in newest_first:
         if rules.within_ms and snapshot.at_ms > now_ms - rules.within_ms:
             yield snapshot, "younger than --keep-within"
-    for name, _, get_period in PERIOD_RULES:
-        count = getattr(rules, name)
+
+    # Each period rule keeps the newest snapshot in each of the last `count` periods that contain a snapshot.
+    for rule in PERIOD_RULES:
+        count = getattr(rules, rule.name)
         counted_periods = set[object]()
         for snapshot in newest_first:
-            period = get_period(datetime.fromtimestamp(snapshot.at_ms / 1000, zone))
+            period = rule.get_period(datetime.fromtimestamp(snapshot.at_ms / 1000, zone))
             if period in counted_periods:
                 continue
             if len(counted_periods) == count:
                 break
             counted_periods.add(period)
-            yield snapshot, f"{name} {len(counted_periods)} of {count}"
+            yield snapshot, f"{rule.name} {len(counted_periods)} of {count}"
 
 
 def _keep_minimum(
     newest_first: Sequence[RetentionCandidate], rules: RetentionRules, reasons: dict[str, list[str]]
 ) -> None:
-    """Add a reason to the snapshots that stay whatever the rules say: of all snapshots, and of the scheduled ones."""
-    for group in (newest_first, [snapshot for snapshot in newest_first if not snapshot.manual]):
-        # A policy may have changed from all databases to one. Its newer snapshots then do not replace the older ones.
+    """Add to `reasons` the snapshots that are always kept: the newest `rules.minimum`, and the newest verified one.
+
+    The guarantee applies once to all snapshots, and once to the scheduled snapshots alone.
+    """
+    scheduled = [snapshot for snapshot in newest_first if not snapshot.manual]
+    for group in (newest_first, scheduled):
+        # Treat each set of databases separately. If a policy was narrowed from all databases to one, its newer
+        # snapshots cannot replace the older ones.
         for databases in dict.fromkeys(snapshot.databases for snapshot in group):
             covering = [snapshot for snapshot in group if snapshot.contains_databases(databases)]
             for snapshot in covering[: rules.minimum]:
@@ -179,4 +212,4 @@ def _keep_minimum(
             # A verified snapshot is worth more than newer ones that are not verified.
             newest_verified = next((snapshot for snapshot in covering if snapshot.verified_ms), None)
             if newest_verified is not None and not reasons[newest_verified.snapshot_id]:
-                reasons[newest_verified.snapshot_id].append("the newest one that a restore drill has verified")
+                reasons[newest_verified.snapshot_id].append("the newest snapshot verified by a restore drill")

@@ -1,6 +1,6 @@
-"""The settings of a policy. They are stored as the message `PolicySpec`, after `normalize_spec`. Pure.
+"""Validates, updates and decodes policy settings. They are stored as a `PolicySpec` message, after `normalize_spec`.
 
-Messages are mutable, so never change the settings of a policy in place.
+Policies are immutable but protobuf messages are not, so always copy a policy's settings before modifying them.
 """
 
 from __future__ import annotations
@@ -21,19 +21,21 @@ from quiesce_coordinator.policies.timetable import RunRetry, Schedule
 from quiesce_coordinator.policies.timing import Cron, FixedInterval, check_zone
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
-# Over this many runs, the mean interval of a schedule is computed.
+# The number of runs used to estimate the mean interval of a schedule.
 _SAMPLED_RUNS = 12
 _MAX_RETRIES = 20
+_DEFAULT_RETRY_PAUSE_MS = 60_000
+_MIN_RETRY_PAUSE_MS = 1_000
 _MAX_REPOSITORIES = 8
 
 
 def is_policy_name(text: str) -> bool:
-    """Return whether a policy can have this name."""
+    """Return whether a string is a valid policy name."""
     return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", text) is not None
 
 
 def normalize_spec(requested: PolicySpec) -> PolicySpec:
-    """Return a copy of the settings with defaults for missing values. Raises InvalidRequest, which names the value."""
+    """Validate policy settings, and return a copy with the defaults filled in. Raises InvalidRequest."""
     spec = copy.deepcopy(requested)
     spec.DiscardUnknownFields()
     if spec.repository == DEFAULT_REPOSITORY:
@@ -41,60 +43,66 @@ def normalize_spec(requested: PolicySpec) -> PolicySpec:
     spec.copy_to[:] = [name or DEFAULT_REPOSITORY for name in spec.copy_to]
     spec.retention.minimum = spec.retention.minimum or 1
     spec.drain = spec.drain or backup_job_pb2.DRAIN_AUTO
+
     repositories = list_repository_names(spec)
     if spec.drain not in backup_job_pb2.Drain.values():
-        raise InvalidRequest(detail=f"drain is {spec.drain}, a value that this coordinator does not know")
+        raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {spec.drain}")
     if not is_policy_name(spec.name):
         detail = f"`{spec.name}` is not a valid policy name; use 1 to 64 letters, digits, `_` and `-`"
         raise InvalidRequest(detail=detail)
     if len(repositories) > _MAX_REPOSITORIES:
-        raise InvalidRequest(detail=f"a policy has {_MAX_REPOSITORIES} repositories at most")
+        raise InvalidRequest(detail=f"a policy can use at most {_MAX_REPOSITORIES} repositories")
     if len(set(repositories)) < len(repositories):
-        raise InvalidRequest(detail="a repository is named twice. The copies need another one than the backups")
+        raise InvalidRequest(
+            detail="a repository is listed twice. Use a different repository for the backups and for each copy"
+        )
     for assertion in spec.assertions:
         if spec.databases and assertion.database not in spec.databases:
             raise InvalidRequest(
-                detail=f"the policy has an assertion on `{assertion.database}`, but does not back it up"
+                detail=f"the policy has an assertion on database `{assertion.database}`, but does not back it up"
             )
     if spec.continuous_ms and spec.databases:
         raise InvalidRequest(
-            detail="continuous backup archives the changes of all databases, so its policy cannot select some. "
-            "Use another policy for those"
+            detail="a policy with continuous backup cannot be limited to specific databases, because the archive "
+            "covers all databases. Create a separate policy to back up individual databases"
         )
+
     _normalize_schedule(spec.schedule, "UTC", retries=3)
     if spec.HasField("drill"):
-        # A damaged snapshot is still damaged a minute later, so the first failure should raise an alarm at once.
+        # A damaged snapshot stays damaged, so by default a failed drill raises an alarm instead of being retried.
         _normalize_schedule(spec.drill.schedule, spec.schedule.zone, retries=0)
     return spec
 
 
 def _normalize_schedule(schedule: policies_pb2.Schedule, zone: str, *, retries: int) -> None:
-    """Complete and check a schedule in place. `zone` and `retries` are defaults."""
+    """Fill in a schedule's defaults in place, and validate it. `zone` and `retries` apply if it sets none."""
     schedule.zone = schedule.zone or zone
-    schedule.retry_pause_ms = schedule.retry_pause_ms or 60_000
+    schedule.retry_pause_ms = schedule.retry_pause_ms or _DEFAULT_RETRY_PAUSE_MS
     if not schedule.HasField("retries"):
         schedule.retries = retries
     if schedule.overlap not in (policies_pb2.OVERLAP_WAIT, policies_pb2.OVERLAP_CANCEL):
         schedule.overlap = policies_pb2.OVERLAP_SKIP
     if schedule.missed != policies_pb2.MISSED_SKIP:
         schedule.missed = policies_pb2.MISSED_RUN_ONCE
+
     if not schedule.cron and not schedule.every_ms:
         raise InvalidRequest(detail="a schedule needs either a cron expression or an interval")
     if schedule.retries > _MAX_RETRIES:
-        raise InvalidRequest(detail=f"{schedule.retries} retries are more than {_MAX_RETRIES}")
-    if not 1_000 <= schedule.retry_pause_ms <= DAY_MS:
+        raise InvalidRequest(detail=f"the number of retries must be at most {_MAX_RETRIES}, but is {schedule.retries}")
+    if not _MIN_RETRY_PAUSE_MS <= schedule.retry_pause_ms <= DAY_MS:
         pause = format_exact_duration(schedule.retry_pause_ms)
-        raise InvalidRequest(detail=f"a pause of {pause} is not between 1 s and a day")
+        raise InvalidRequest(detail=f"the pause between retries must be between 1 second and 1 day, but is {pause}")
     if schedule.jitter_ms > DAY_MS:
-        raise InvalidRequest(detail=f"a jitter of {format_exact_duration(schedule.jitter_ms)} is longer than a day")
-    # Retention rules and messages use the time zone, also with an interval.
+        jitter = format_exact_duration(schedule.jitter_ms)
+        raise InvalidRequest(detail=f"the jitter must be at most 1 day, but is {jitter}")
+    # Even an interval schedule needs a valid time zone, because retention rules and messages use it.
     check_zone(schedule.zone)
     # Raises InvalidRequest if the expression or the interval is invalid.
     build_schedule(schedule, "")
 
 
 def build_schedule(schedule: policies_pb2.Schedule, policy_name: str) -> Schedule:
-    """Return the schedule for a policy with this name."""
+    """Convert a schedule message to a `Schedule`. The policy name determines the jitter offset."""
     return Schedule(
         name=policy_name,
         timing=Cron(schedule.cron, schedule.zone) if schedule.cron else FixedInterval(schedule.every_ms),
@@ -111,24 +119,31 @@ def list_repository_names(spec: PolicySpec) -> list[str]:
 
 
 def estimate_retention_ms(spec: PolicySpec, now_ms: int) -> float:
-    """Return for how long the retention rules can keep a snapshot. Without rules, this is infinite."""
+    """Estimate the longest time for which the policy keeps a snapshot. Without retention rules, it is infinite."""
     if keeps_all(spec.retention):
         return math.inf
+
+    # Cron schedules can be irregular, so average the interval over the next few runs.
     schedule = build_schedule(spec.schedule, spec.name)
     first_ms = at_ms = schedule.find_next_ms(now_ms)
     for _ in range(_SAMPLED_RUNS):
         at_ms = schedule.find_next_ms(at_ms)
     interval_ms = (at_ms - first_ms) / _SAMPLED_RUNS
-    count_rules = [(spec.retention.keep_last, 0), (spec.retention.minimum, 0)]
-    count_rules += [(getattr(spec.retention, name), period_ms) for name, period_ms, _ in PERIOD_RULES]
-    # A rule counts only periods with a snapshot. So 24 hourly snapshots of a nightly policy last for 24 days.
-    periods_ms = [count * max(period_ms, interval_ms) for count, period_ms in count_rules]
-    # The recovery window needs a snapshot from before its beginning.
-    return max(spec.retention.within_ms, spec.continuous_ms and spec.continuous_ms + interval_ms, *periods_ms)
+
+    rules = spec.retention
+    durations_ms = [rules.within_ms, rules.keep_last * interval_ms, rules.minimum * interval_ms]
+    for rule in PERIOD_RULES:
+        # A rule counts only periods that contain a snapshot, so 24 hourly snapshots of a nightly policy last 24 days.
+        count: int = getattr(rules, rule.name)
+        durations_ms.append(count * max(rule.max_period_ms, interval_ms))
+    if spec.continuous_ms:
+        # The recovery window needs a base snapshot from before its start.
+        durations_ms.append(spec.continuous_ms + interval_ms)
+    return max(durations_ms)
 
 
 def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyRequest) -> PolicySpec:
-    """Return the settings with the changes of a request.
+    """Return a copy of `spec` in which the fields listed in the request's field mask are replaced.
 
     Raises:
         InvalidRequest: a path does not exist or cannot be changed, or a value is invalid.
@@ -142,17 +157,17 @@ def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyReques
         parent: Any = new_spec
         for name in path.split(".")[:-1]:
             parent = getattr(parent, name)
-            # Set the parent message. Otherwise MergeMessage would skip a field that returns to its default.
+            # Mark the parent as present, or MergeMessage would skip a field that is reset to its default.
             parent.SetInParent()
-    request.fields.MergeMessage(new_spec, message, True, True)
+    request.fields.MergeMessage(new_spec, message, replace_message_field=True, replace_repeated_field=True)
     return normalize_spec(message)
 
 
 def decode_spec(fields: dict[str, Any]) -> PolicySpec:
-    """Return stored settings. They are checked again, because this machine may lack their time zone.
+    """Decode stored settings. They are validated again, because their time zone may not be installed on this machine.
 
     Raises:
-        InvalidRequest, ValueError: they are invalid.
+        InvalidRequest, ValueError: the settings are invalid.
     """
     if "schedule" not in fields:
         fields = _upgrade_flat_spec(fields)
@@ -163,13 +178,21 @@ def decode_spec(fields: dict[str, Any]) -> PolicySpec:
 
 
 def _upgrade_flat_spec(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the message's JSON for the settings in a manifest from before 0.3, which must restore for ever."""
+    """Convert the flat policy settings that versions before 0.3 stored in manifests to the JSON form of `PolicySpec`.
+
+    This conversion must never be removed, because old snapshots must stay restorable.
+    """
 
     def upgrade_schedule(flat: dict[str, Any]) -> dict[str, Any]:
-        enums: dict[str, str] = {
-            name: f"{name}_{flat[name]}".upper().replace("-", "_") for name in ("overlap", "missed") if name in flat
-        }
-        return {"zone": "UTC", **flat, **enums, "every_ms" if flat.get("cron") else "cron": None}
+        schedule: dict[str, Any] = {"zone": "UTC", **flat}
+        for name in ("overlap", "missed"):
+            if name in flat:
+                # For example, `missed: run-once` becomes MISSED_RUN_ONCE.
+                schedule[name] = f"{name}_{flat[name]}".upper().replace("-", "_")
+        # A schedule has either a cron expression or an interval.
+        unused_field = "every_ms" if flat.get("cron") else "cron"
+        schedule[unused_field] = None
+        return schedule
 
     repository, *copy_to = fields.get("repositories") or [""]
     retention = dict(fields.get("retention", {}))

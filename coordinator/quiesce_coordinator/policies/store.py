@@ -1,4 +1,4 @@
-"""The policies in the system database, and in manifests."""
+"""Stores policies in the system database, and encodes them for manifests, so that a restore brings them back."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         self.changed.set()
 
     async def is_archive_paused(self) -> bool:
-        """Return whether a policy has continuous backup, and is paused."""
+        """Return whether there is a policy with continuous backup that is paused."""
         policy = find_continuous_policy(await self.load_policies())
         return policy is not None and policy.paused
 
@@ -60,7 +60,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         """
         await self.ensure_class()
         if len(await self.load_all()) >= MAX_POLICIES:
-            raise InvalidRequest(detail=f"there are already {MAX_POLICIES} policies, the maximum")
+            raise InvalidRequest(detail=f"the limit of {MAX_POLICIES} policies has been reached; delete a policy first")
         try:
             await self.create(policy)
         except DuplicateKey:
@@ -76,11 +76,11 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         return sorted(await self.load_all(), key=lambda entry: entry.value.spec.name)
 
     async def load_policies(self) -> list[BackupPolicy]:
-        """Like `list_policies`, for callers that change none."""
+        """Return all policies sorted by name, without the record versions that are needed to update them."""
         return [entry.value for entry in await self.list_policies()]
 
     async def build_manifest_documents(self) -> list[PolicyDocument]:
-        """Return the documents of all policies for a restored cluster."""
+        """Return all policies in the paused form that a manifest stores for a restored cluster."""
         return [
             PolicyDocument(**POLICIES.encode(entry.value.reset_for_restored_cluster()))
             for entry in await self.list_policies()
@@ -100,7 +100,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
     async def update_policy(
         self, name: str, change: Callable[[BackupPolicy], BackupPolicy]
     ) -> StoredDocument[BackupPolicy]:
-        """Apply a requested change to a policy. Try again if the scheduler changes the policy at the same time.
+        """Apply `change` to a stored policy, retrying if the scheduler modifies the policy concurrently.
 
         Raises:
             UnknownPolicy: no policy has this name.

@@ -1,6 +1,7 @@
-"""The times at which something is due: a cron expression in a time zone, or an interval. Pure.
+"""Computes due times from a cron expression in a time zone, or from a fixed interval.
 
-A clock time occurs twice if the clock is set back to it, and never if the clock is set forward over it.
+A wall time is what the local clock shows. Because of daylight saving time (DST), a wall time occurs twice when the
+clocks go back, and not at all when they skip forward over it.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ _MINUTE = timedelta(minutes=1)
 
 
 def to_wall_time(unix_ms: int, zone: ZoneInfo) -> datetime:
-    """Return the local time in a zone, as a datetime without a zone."""
+    """Return the wall time in a zone, as a naive datetime."""
     return datetime.fromtimestamp(unix_ms / 1000, zone).replace(tzinfo=None)
 
 
 def wall_time_to_unix_times(wall: datetime, zone: ZoneInfo) -> tuple[int, ...]:
-    """Return the Unix milliseconds at which the clock shows `wall`, ascending: none, one or two."""
-    first, second = (_to_unix_ms(wall, zone, fold) for fold in (0, 1))
+    """Return the Unix milliseconds at which the clock shows `wall`: zero, one or two values, in ascending order."""
+    first = _to_unix_ms(wall, zone, fold=0)
+    second = _to_unix_ms(wall, zone, fold=1)
     if first < second:
         return first, second
     return (first,) if to_wall_time(first, zone) == wall else ()
@@ -40,8 +42,9 @@ def find_first_occurrence_ms(wall: datetime, zone: ZoneInfo) -> int:
 
 
 def measure_dst_overlap(wall: datetime, zone: ZoneInfo) -> timedelta:
-    """Return how far the clock is set back, if it shows `wall` twice; otherwise zero."""
-    return timedelta(milliseconds=max(0, _to_unix_ms(wall, zone, 1) - _to_unix_ms(wall, zone, 0)))
+    """Return how far the clocks go back if `wall` occurs twice, or zero otherwise."""
+    overlap_ms = _to_unix_ms(wall, zone, fold=1) - _to_unix_ms(wall, zone, fold=0)
+    return timedelta(milliseconds=max(0, overlap_ms))
 
 
 def _to_unix_ms(wall: datetime, zone: ZoneInfo, fold: int) -> int:
@@ -83,8 +86,8 @@ class Cron:
     the minute or hour field begins with `*`, runs follow the clock instead: none in a skipped hour, two in a repeated
     one. These are Debian's rules (https://manpages.debian.org/cron.8, notes on daylight saving time).
 
-    The search uses a calendar without a time zone. In a zone, offsets of half an hour and days without midnight would
-    cause wrong results.
+    The search runs on naive datetimes, because half-hour offsets and days without a midnight would cause wrong results
+    in a time zone.
 
     Raises:
         InvalidRequest: the expression is invalid, or the time zone is unknown.
@@ -97,39 +100,59 @@ class Cron:
         _validate_cron(self.fields, self.zone)
 
     def find_next_ms(self, unix_ms: int) -> int:
-        """Return the first time later than `unix_ms`."""
+        """Return the first due time later than `unix_ms`.
+
+        The search visits the matching wall times in ascending order. In the hour that repeats when DST ends, this is
+        not chronological order: the first 02:45 comes before the second 02:15. A second occurrence is therefore only
+        a candidate (`best_ms`) until no later wall time can precede it.
+        """
         zone = ZoneInfo(self.zone)
         start = to_wall_time(unix_ms, zone)
-        # If the clock will be set back, it shows some earlier times again. So start the search earlier.
-        wall_times = CronSim(self.fields, start if self._has_fixed_times else start - measure_dst_overlap(start, zone))
+        if not self._has_fixed_times:
+            # If the clocks are about to go back, earlier wall times will occur again, so start the search earlier.
+            start -= measure_dst_overlap(start, zone)
+        wall_times = CronSim(self.fields, start)
+
         best_ms: int | None = None
         while True:
             due_times = self._resolve_due_times(next(wall_times), zone)
             if best_ms is not None and (not due_times or due_times[0] > best_ms):
                 return best_ms
-            later = [due_ms for due_ms in due_times if due_ms > unix_ms]
-            if later and later[0] == due_times[0]:
-                return later[0]
-            # Only the second occurrence is still to come. A later clock time may have its first occurrence before that.
-            best_ms = min([*later, *([] if best_ms is None else [best_ms])], default=None)
+            if not due_times or due_times[-1] <= unix_ms:
+                continue
+            if due_times[0] > unix_ms:
+                return due_times[0]
+            # Only the second occurrence is still in the future.
+            if best_ms is None or due_times[-1] < best_ms:
+                best_ms = due_times[-1]
 
     def find_previous_ms(self, unix_ms: int) -> int:
-        """Return the last time that is not later than `unix_ms`."""
+        """Return the last due time that is not later than `unix_ms`.
+
+        The search visits the matching wall times in descending order. In the hour that repeats when DST ends, this is
+        not chronological order: the second 02:15 is more recent than the first 02:45. A first occurrence is therefore
+        only a candidate (`best_ms`) until no earlier wall time can follow it.
+        """
         zone = ZoneInfo(self.zone)
         start = to_wall_time(unix_ms, zone)
-        # Backwards, CronSim excludes the start and searches in whole minutes. If the clock was set back, it has already
-        # shown some later times, so start the search later.
-        start = (start + measure_dst_overlap(start, zone)).replace(second=0, microsecond=0) + timedelta(minutes=1)
+        # If the clocks just went back, later wall times have already occurred, so start the search later.
+        start += measure_dst_overlap(start, zone)
+        # In reverse, CronSim excludes the start and searches in whole minutes.
+        start = start.replace(second=0, microsecond=0) + _MINUTE
         wall_times = CronSim(self.fields, start, reverse=True)
+
         best_ms: int | None = None
         while True:
             due_times = self._resolve_due_times(next(wall_times), zone)
             if best_ms is not None and (not due_times or due_times[-1] < best_ms):
                 return best_ms
-            earlier = [due_ms for due_ms in due_times if due_ms <= unix_ms]
-            if earlier and earlier[-1] == due_times[-1]:
-                return earlier[-1]
-            best_ms = max([*earlier, *([] if best_ms is None else [best_ms])], default=None)
+            if not due_times or due_times[0] > unix_ms:
+                continue
+            if due_times[-1] <= unix_ms:
+                return due_times[-1]
+            # Only the first occurrence is already in the past.
+            if best_ms is None or due_times[0] > best_ms:
+                best_ms = due_times[0]
 
     @property
     def fields(self) -> str:
@@ -138,10 +161,11 @@ class Cron:
 
     @property
     def _has_fixed_times(self) -> bool:
+        """Whether neither the minute nor the hour is a wildcard, so that each run happens once despite DST."""
         return not any(field.startswith("*") for field in self.fields.split()[:2])
 
     def _resolve_due_times(self, wall: datetime, zone: ZoneInfo) -> tuple[int, ...]:
-        """Return the Unix milliseconds at which a matching clock time is due."""
+        """Return the Unix milliseconds at which a matching wall time is due: zero, one or two ascending values."""
         return (find_first_occurrence_ms(wall, zone),) if self._has_fixed_times else wall_time_to_unix_times(wall, zone)
 
 
@@ -159,7 +183,7 @@ class FixedInterval:
     def __post_init__(self) -> None:
         if self.interval_ms < _MIN_INTERVAL_MS:
             interval = format_exact_duration(self.interval_ms)
-            raise InvalidRequest(detail=f"an interval of {interval} is shorter than a minute")
+            raise InvalidRequest(detail=f"the interval must be at least 1 minute, but is {interval}")
 
     def find_next_ms(self, unix_ms: int) -> int:
         """Return the first time later than `unix_ms`."""
@@ -175,18 +199,18 @@ def check_zone(zone: str) -> None:
     try:
         ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
-        raise InvalidRequest(detail=f"`{zone}` is not a time zone, such as `Europe/Berlin`") from error
+        raise InvalidRequest(detail=f"unknown time zone `{zone}`; use a name such as `Europe/Berlin`") from error
 
 
-# A policy is checked each time it is read, always with the same result.
+# Cached, because a policy is validated every time it is read.
 @lru_cache(maxsize=1_024)
 def _validate_cron(expression: str, zone: str) -> None:
     check_zone(zone)
     if len(expression.split()) != 5:
-        raise InvalidRequest(detail=f"`{expression}` is not a cron expression. Examples: `30 2 * * *`, `@daily`")
+        raise InvalidRequest(detail=f"`{expression}` is not a valid cron expression. Examples: `30 2 * * *`, `@daily`")
     try:
-        next(CronSim(expression, datetime(1970, 1, 1)))  # noqa: DTZ001 - a wall calendar is in no zone
+        next(CronSim(expression, datetime(1970, 1, 1)))  # noqa: DTZ001 - the search uses naive wall times
     except CronSimError as error:
-        raise InvalidRequest(detail=f"`{expression}` is not a cron expression: {error}") from error
+        raise InvalidRequest(detail=f"`{expression}` is not a valid cron expression: {error}") from error
     except StopIteration as error:
-        raise InvalidRequest(detail=f"`{expression}` names a date that never comes") from error
+        raise InvalidRequest(detail=f"the cron expression `{expression}` never matches any date") from error

@@ -1,7 +1,10 @@
-"""The coordinator's access to repositories. `Repositories.get` returns a handle, and all calls go through that handle.
+"""Asynchronous access to repositories. `Repositories.get` returns a handle, and all calls go through that handle.
 
-The handle adds the profile, checks the protection that the cluster remembers, and runs each call in a thread with
-deadlines. Each repository has its own threads, so a repository that hangs fails alone, as with any other error.
+Repository code is blocking, so the handle runs each call in a thread, with timeouts. It also adds the configured
+profile to the address, and checks the repository's "protection" (its id, encryption and object lock) against the
+values recorded in the cluster.
+
+Each repository has its own threads, so a hung repository causes an ordinary error and does not affect the others.
 """
 
 from __future__ import annotations
@@ -84,43 +87,43 @@ from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_mani
 log = structlog.get_logger()
 
 Result = TypeVar("Result")
-# A repository that takes longer to open counts as stalled. The first step of a backup has the same limit.
+# A repository that takes longer to open is considered stalled. The first step of a backup uses the same timeout.
 _PROBE_TIMEOUT_S = 15.0
 # After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
 _PROBE_WAIT_S = 3.0
-# An answer that is only a warning is not worth a longer wait. Clients wait ten seconds for the whole call.
+# The lock period is only needed for a warning, and the client's entire call times out after ten seconds.
 _LOCK_DAYS_TIMEOUT_S = 6.0
 _MEASURE_TIMEOUT_S = 10.0
 
 
 class Lane(Enum):
-    """A kind of work with its own threads in each repository, so that many slow calls of one kind fail no other."""
+    """A class of work with its own thread limit per repository, so that slow calls cannot starve other classes."""
 
     BACKUP = auto()
     # Retention, copies and checks.
     UPKEEP = auto()
-    # Drills, recoveries and verifications. Their requests outlast an outage, as do those of backups and upkeep.
+    # Drills, recoveries and verifications. Like backups and upkeep, they keep retrying during an outage.
     JOBS = auto()
-    # Policies that wait for the end of an outage before they start their backups.
+    # Scheduled backups that are waiting for an outage to end.
     SCHEDULES = auto()
-    # Short commands of operators.
+    # Short operator commands.
     REQUESTS = auto()
     # Users who read records from snapshots.
     READERS = auto()
-    # Searches in the archive, which may take long.
+    # Archive searches, which can take a long time.
     SEARCHES = auto()
-    # Monitors ask all the time, also while a repository hangs.
+    # Health probes, which keep arriving even while a repository hangs.
     PROBES = auto()
 
 
 class SnapshotOrigin(NamedTuple):
-    """What the coordinator adds to the draft of a manifest: who started the backup, and when the snapshot was taken."""
+    """The fields that the coordinator adds to a draft manifest: what started the backup, and when it was taken."""
 
     policy: str = ""
     manual_run: bool = False
-    # Calendar time in Unix milliseconds; 0: unknown. The draft has log time, which stays ahead after wrong clocks.
+    # Wall-clock time in Unix milliseconds, or 0 if unknown. The draft's log time stays ahead after a clock error.
     taken_ms: int = 0
-    # The fields of the manifest that say to which lineage it belongs.
+    # The manifest fields that identify the snapshot's lineage.
     lineage_fields: Mapping[str, object] = {}
 
 
@@ -132,13 +135,13 @@ class _Inspection(NamedTuple):
 
 
 class Repositories:
-    """The repositories of the configuration, and what their handles share.
+    """The configured repositories, and the state that their handles share.
 
     Args:
-        client: the cluster, which remembers the protection of each repository.
-        configured: the addresses by name.
-        profiled_addresses: for each address, the address with its profile.
-        stall_s: the deadline of a small operation in a directory. Requests to a bucket have their own deadlines.
+        client: a client for the cluster, which records the protection of each repository.
+        configured: the repository addresses by name.
+        profiled_addresses: maps each address to the same address with its profile.
+        stall_s: the timeout for a small operation on a directory. Bucket requests have their own timeouts.
         load_policies: returns the cluster's policies, for the manifests.
         list_authority_fingerprints: returns the certificate authorities that the cluster trusts, for the manifests.
     """
@@ -158,23 +161,23 @@ class Repositories:
         self.stall_s = stall_s
         self.load_policies = load_policies
         self.list_authority_fingerprints = list_authority_fingerprints
-        # By lane, and by the locations that a call uses.
+        # Keyed by the lane and the addresses of the repositories that a call uses.
         self.threads = defaultdict[tuple[Lane, tuple[str, ...]], BackgroundThreads](BackgroundThreads)
         self.running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
-        # By location: the result of the probe that has ended last.
+        # The result of the most recently finished probe, by repository address.
         self.probe_results: dict[str, _Inspection | QuiesceError] = {}
 
     def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
-        """Return the repository with a name or an address; see `resolve_repository`. Raises UnknownRepository."""
+        """Return a handle for a repository name or address; see `resolve_repository`. Raises UnknownRepository."""
         return RepositoryHandle(self, resolve_repository(name, self.configured), lane)
 
     async def list_statuses(
         self, names: Iterable[str], copy_routes: Collection[tuple[str, str]]
     ) -> list[snapshots_pb2.RepositoryStatus]:
-        """Return the states of repositories. `copy_routes` has the addresses of sources and their targets.
+        """Return the status of the named repositories. `copy_routes` lists the (source, target) addresses of copies.
 
         Raises:
-            QuiesceError: the cluster does not answer.
+            QuiesceError: the cluster is unreachable.
         """
 
         async def get_status(name: str) -> snapshots_pb2.RepositoryStatus:
@@ -185,7 +188,7 @@ class Repositories:
         return await asyncio.gather(*map(get_status, names))
 
     def find_location(self, name: str) -> str:
-        """Return the address of a repository, or an empty text if the configuration does not name it."""
+        """Return a repository's address, or an empty string if it is not configured."""
         try:
             return self.get(name).location
         except QuiesceError as error:
@@ -195,31 +198,31 @@ class Repositories:
 
 
 class RepositoryHandle:
-    """One repository. `location` is its address without the profile, as documents and messages have it."""
+    """Runs calls on one repository. `location` is the address without its profile, as it is stored and shown."""
 
     def __init__(self, owner: Repositories, location: str, lane: Lane) -> None:
         self.location = location
         self._owner = owner
         self._known = owner.known
         self._lane = lane
-        # An operator can also start retention, and then waits for the answer.
+        # Retention can also be started by an operator, who should not have to wait through an outage.
         is_own_upkeep = lane is Lane.UPKEEP and PRINCIPAL.get() == OWN_WORK
         self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS, Lane.SCHEDULES)
 
     @property
     def name(self) -> str:
-        """Its first name in the configuration."""
+        """The first configured name of this repository."""
         names = (name for name, address in self._owner.configured.items() if address == self.location)
         return next(names, self.location)
 
     @property
     def address_with_profile(self) -> str:
-        """The address for a node or a child process. Never store it: the next coordinator may have another profile."""
+        """The address to pass to a node or child process. Never store it, because profiles differ by coordinator."""
         return self._owner.profiled_addresses.get(self.location, self.location)
 
     @property
     def expected_protection(self) -> Protection:
-        """What the cluster remembers about the repository. Without an id, the cluster has never used it."""
+        """The protection recorded in the cluster. Its id is empty if the cluster has never used the repository."""
         return self._known.get_expected_protection(self.location)
 
     def in_lane(self, lane: Lane) -> RepositoryHandle:
@@ -233,29 +236,31 @@ class RepositoryHandle:
         source: RepositoryHandle | None = None,
         on_progress: Callable[[], None] = lambda: None,
     ) -> Result:
-        """Open the repository in a thread, and call `call` with it. `on_progress` follows each storage operation.
+        """Open the repository in a thread and pass it to `call`. `on_progress` runs after each storage operation.
 
         Raises:
-            RepositoryChanged: it is not the repository that the cluster remembers.
-            RepositoryStalled, RepositoryBusy: as in `run_blocking`.
+            RepositoryChanged: the repository does not match the protection recorded in the cluster.
+            RepositoryStalled, RepositoryBusy: see `run_blocking`.
         """
         await self._known.refresh()
         expected = self.expected_protection
         return await self.run_blocking(lambda: call(self._open(expected, on_progress=on_progress)), source=source)
 
     async def run_copy(self, source: RepositoryHandle, call: Callable[[Repository, Repository], Result]) -> Result:
-        """Like `run`, for a call that gets `source` and then this repository."""
+        """Like `run`, but `call` receives two repositories: `source` and this one."""
         original = await source.run(lambda repository: repository)
         return await self.run(partial(call, original), source=source)
 
     async def run_blocking(self, call: Callable[[], Result], *, source: RepositoryHandle | None = None) -> Result:
-        """Return the result of a call that uses what `run` has opened, and perhaps reads `source`.
+        """Run a blocking call in one of this repository's threads, without opening the repository for it.
+
+        Pass `source` if the call also reads from another repository.
 
         Raises:
-            RepositoryStalled: a repository hangs. The call continues if the repository answers again.
+            RepositoryStalled: a repository is hung. The thread keeps running, and continues if the repository recovers.
             RepositoryBusy: too many earlier calls to this repository are still running.
         """
-        # A pair has its own threads, because a source that hangs must not use up those of the target.
+        # Each source and target pair has its own threads, so that a hung source cannot exhaust the target's threads.
         locations = (self.location, source.location) if source else (self.location,)
         threads = self._owner.threads[self._lane, locations]
         try:
@@ -265,7 +270,7 @@ class RepositoryHandle:
             raise
 
     def check_not_stalled(self) -> None:
-        """Raise RepositoryStalled if any operation on a repository has passed its deadline, and still runs."""
+        """Raise RepositoryStalled if any operation on this repository is still running past its deadline."""
         wait = get_link(self.location).find_wait(hang_s=self._owner.stall_s)
         if wait is not None and wait.is_overdue:
             raise RepositoryStalled(repository=self.location, seconds=f"{self._owner.stall_s:g}")
@@ -273,7 +278,7 @@ class RepositoryHandle:
     def _open(
         self, expected: Protection, *, create: bool = False, on_progress: Callable[[], None] = lambda: None
     ) -> Repository:
-        """Open the repository, which blocks. Raises UnsupportedAddress if other machines cannot use the address."""
+        """Open the repository (blocking). Raises UnsupportedAddress if other machines cannot use the address."""
         address = resolve_shared_repository(self.address_with_profile)
         return open_repository(
             address, create=create, expected=expected, retry_limit=self._choose_retry_limit(), on_progress=on_progress
@@ -282,23 +287,27 @@ class RepositoryHandle:
     def _choose_retry_limit(self) -> RetryLimit:
         if not self._outlasts_outages:
             return RetryLimit.CALL
-        # The address of a repository that the cluster has never used may be wrong.
+        # Give up sooner on a repository that the cluster has never used, because its address may simply be wrong.
         return RetryLimit.JOB if self.expected_protection.id else RetryLimit.COMMAND
 
     def _build_lost_error(self, expected: Protection) -> RepositoryMissing:
-        """Return the error for a missing repository that the cluster has used. Its remedy keeps the protection."""
+        """Build the error for a known repository that is missing. The suggested command keeps its protection."""
         location = self.address_with_profile
+        init_command = format_init_command(parse_repository_address(location), expected)
         detail = (
-            "this cluster has used a repository there. If a file system is not mounted, mount it. To begin a new "
-            f"repository, run `{format_init_command(parse_repository_address(location), expected)}`, and then "
+            "this cluster has used a repository at that address before. Check that its file system is mounted. "
+            f"To start over with a new repository, run `{init_command}`, followed by "
             f"`quiesce repository accept {shlex.quote(location)}`"
         )
         if expected.id and expected.lock_days:
-            detail += ". Its locked snapshots can still be read with `--bucket-time` and a time before the loss"
+            detail += ". You can still read the locked snapshots by setting `--bucket-time` to a time before the loss"
         return RepositoryMissing(repository=location, detail=detail)
 
     async def check_copy_target(self, source: RepositoryHandle, *, is_first_copy: bool) -> None:
-        """Check that this repository may get copies from `source`. The first copy to a new address creates it.
+        """Check that this repository may receive copies from `source`, and record its protection in the cluster.
+
+        The target must lock objects for at least as long as the source, unless an administrator accepted it as it is.
+        A missing target is created only for the first copy, and only if the cluster has never used the address.
 
         Raises:
             RepositoryUnusable: a repository is missing or has changed, or this one is less protected than the source.
@@ -308,32 +317,34 @@ class RepositoryHandle:
         expected = self.expected_protection
         lock_days = 0 if self._known.is_accepted(self.location) else source_protection.lock_days
         create = is_first_copy and not expected.id
-        remedy = f"let an administrator run `quiesce repository accept {shlex.quote(self.location)}`"
+        remedy = f"ask an administrator to run `quiesce repository accept {shlex.quote(self.location)}`"
 
-        def open_own(_address: str, **options: Any) -> Repository:
+        def open_with_profile(_address: str, **options: Any) -> Repository:
             return self._open(**options)
 
         def open_target() -> Protection:
             try:
                 return open_copy_target(
-                    self.location, lock_days, create=create, remedy=remedy, expected=expected, opener=open_own
+                    self.location, lock_days, create=create, remedy=remedy, expected=expected, opener=open_with_profile
                 ).protection
             except RepositoryMissing:
                 if create:
                     raise
-                raise self._build_lost_error(expected._replace(lock_days=max(expected.lock_days, lock_days))) from None
+                required = expected._replace(lock_days=max(expected.lock_days, lock_days))
+                raise self._build_lost_error(required) from None
 
         await self._known.store_protection(self.location, await self.run_blocking(open_target))
 
     async def check_writable(self, *, create: bool = True) -> None:
-        """Check that a repository is the known one and is writable. The cluster remembers a new repository.
+        """Check that the repository is writable and has the expected protection (id, encryption and object lock).
 
-        With `create`, a missing repository is created, with at least the protection that the cluster expects there.
+        If `create` is set, a missing repository is created with at least the expected encryption and lock. The
+        protection of a new repository is recorded in the cluster.
 
         Raises:
-            RepositoryMissing: it does not exist, and `create` is not set or it must be encrypted.
-            RepositoryChanged, RepositoryNotEncrypted: it lacks the expected protection.
-            RepositoryUnusable, RepositoryFull: it is not writable.
+            RepositoryMissing: the repository does not exist, and either `create` is False or it must be encrypted.
+            RepositoryChanged, RepositoryNotEncrypted: the repository does not have the expected protection.
+            RepositoryUnusable, RepositoryFull: the repository is not writable.
         """
         await self._known.load()
         expected = self.expected_protection
@@ -354,9 +365,9 @@ class RepositoryHandle:
         await self._known.store_protection(self.location, actual, replace=created)
 
     async def find_stall(self) -> RepositoryStalled | RepositoryUnreachable | None:
-        """Open a repository, and return the error if it hangs. Other errors count as an answer.
+        """Open the repository, and return an error if it is unresponsive. All other errors are ignored.
 
-        For a bucket, this waits through an outage as a backup would, and returns the error if the outage is too long.
+        For a bucket, this retries through an outage for as long as a backup would.
         """
         if is_bucket_address(self.location):
             try:
@@ -374,9 +385,11 @@ class RepositoryHandle:
         return None
 
     async def get_status(self, name: str, sources: Sequence[str] = ()) -> snapshots_pb2.RepositoryStatus:
-        """Return the expected and the actual protection of a repository, and the error if it is refused.
+        """Probe the repository, and return its expected and actual protection (id, encryption and object lock).
 
-        `sources` are the repositories whose copies it gets. If it is missing, the remedy has their locks.
+        If the repository is unusable, the error is stored in the status instead of being raised. `sources` lists the
+        addresses of the repositories that are copied to this one. If it was never created, the error suggests a lock
+        period at least as long as theirs.
         """
         expected = self.expected_protection
         status = snapshots_pb2.RepositoryStatus(name=name, address=self.location, expected=expected.to_message())
@@ -389,12 +402,9 @@ class RepositoryHandle:
                     raise self._build_lost_error(expected) from None
                 repository_address = parse_repository_address(self.address_with_profile)
                 status.expected.encrypted |= needs_encryption(repository_address)
-                lock_days = max(
-                    self._known.get_expected_protection(address).lock_days for address in (self.location, *sources)
-                )
-                raise build_missing_repository_error(
-                    repository_address, expected._replace(lock_days=lock_days)
-                ) from None
+                protections = map(self._known.get_expected_protection, (self.location, *sources))
+                required = expected._replace(lock_days=max(protection.lock_days for protection in protections))
+                raise build_missing_repository_error(repository_address, required) from None
             status.actual.CopyFrom(actual.to_message())
             status.kits.CopyFrom(kits)
             check_protection(parse_repository_address(self.location), actual, expected)
@@ -404,18 +414,21 @@ class RepositoryHandle:
         return status
 
     async def add_stored_bytes(self, status: snapshots_pb2.RepositoryStatus) -> None:
-        """Set the size in the status of a repository, unless the listing fails or takes too long."""
-        with warn_on_error("the size of a repository is not known", QuiesceError):
+        """Set `status.stored_bytes`, unless listing the repository fails or times out."""
+        with warn_on_error("could not measure the repository size", QuiesceError):
             async with limit_repository_wait(self.location, _MEASURE_TIMEOUT_S):
                 status.stored_bytes = await self.run(measure_stored_bytes)
 
     async def _probe_repository(self) -> _Inspection:
-        """Inspect a repository. If that is slow, it continues, and the previous result counts meanwhile.
+        """Inspect the repository in a background task, and fall back to the previous result if that is slow.
 
-        So a distant repository or a busy machine causes no alarm, and a repository that hangs delays no answer.
+        A slow probe keeps running and caches its result for later calls. This way, a distant repository or a busy
+        machine raises no alarm, and a hung repository does not block the caller. Only the first probe, which has no
+        result to fall back to, is awaited in full.
 
         Raises:
-            RepositoryStalled, and the errors of opening a repository.
+            RepositoryStalled: the repository is not responding.
+            QuiesceError: the repository could not be opened.
         """
 
         async def run_probe() -> _Inspection | QuiesceError:
@@ -430,26 +443,29 @@ class RepositoryHandle:
             self._owner.probe_results[self.location] = result
             return result
 
-        # Reads may work while writes hang.
+        # Check the operations in progress first, because a probe only reads and would not notice hung writes.
         self.check_not_stalled()
         link = get_link(self.location)
         if link.is_bucket and (outage := link.find_outage(MIN_REPORTED_OUTAGE_S)) is not None:
             raise outage
+
         probe = asyncio.create_task(run_probe())
         self._owner.running_probes.add(probe)
         probe.add_done_callback(self._owner.running_probes.discard)
-        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if self.location in self._owner.probe_results else None)
+        has_previous_result = self.location in self._owner.probe_results
+        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if has_previous_result else None)
         result = probe.result() if probe.done() else self._owner.probe_results[self.location]
+
         is_known = bool(self.expected_protection.id)
         if isinstance(result, RepositoryMissing) and is_known and not probe.done():
-            # It may have been created or mounted since that result, and then `repository init` is dangerous advice.
+            # The repository may have been created or mounted since, so suggesting `repository init` would be dangerous.
             raise RepositoryStalled(repository=self.location, seconds=f"{_PROBE_WAIT_S:g}")
         if isinstance(result, QuiesceError):
             raise result
         return result
 
     async def inspect_repository(self) -> _Inspection:
-        """Return the protection of whichever repository is at the address, and the state of its recovery kits."""
+        """Return the actual protection and the recovery kit receipts, without comparing them to what is expected."""
 
         def open_and_inspect() -> _Inspection:
             repository = self._open(ANY_PROTECTION)
@@ -460,10 +476,10 @@ class RepositoryHandle:
         return await self.run_blocking(open_and_inspect)
 
     async def accept(self, actual: Protection) -> None:
-        """Make the cluster remember the repository that is at an address now.
+        """Record the repository that is currently at this address as the expected one.
 
         Raises:
-            RepositoryChanged: its protection is not `actual`.
+            RepositoryChanged: the repository's protection differs from `actual`.
             RepositoryUnusable: the coordinator cannot open it.
         """
         await self.run_blocking(lambda: self._open(actual))
@@ -478,12 +494,18 @@ class RepositoryHandle:
         origin: SnapshotOrigin = SnapshotOrigin(),  # noqa: B008 - it is immutable
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        """Complete a worker's draft, and write the manifest to the repository.
+        """Publish a snapshot: add the coordinator's fields to the worker's draft manifest, and write the manifest.
 
-        Another thread calls `on_progress` whenever the repository has answered.
+        Args:
+            draft: the encoded manifest from the snapshot worker.
+            epoch: the epoch of the backup's lease, which the draft must match.
+            impact: information about the backup job, which is stored in the manifest as it is.
+            replica_content_ids: the content id that each replica reported, by node id.
+            origin: the snapshot's policy, time and lineage.
+            on_progress: called from another thread after each repository operation.
 
         Raises:
-            LeaseLost: the draft was made under another epoch.
+            LeaseLost: the draft was made under a different lease epoch.
             SnapshotExists, SnapshotObjectGone, RepositoryFull, RepositoryUnusable: the manifest was not written.
         """
         policies = await self._try_load_policies()
@@ -491,26 +513,27 @@ class RepositoryHandle:
         repositories = self._known.to_manifest_documents()
 
         def write_manifest() -> None:
+            """Check the draft's lease epoch, add the fields that only the coordinator knows, and publish it."""
             manifest = msgspec.structs.replace(decode_draft(draft), **origin.lineage_fields)
-            if manifest.log_position.epoch != epoch:
-                raise LeaseLost(epoch=manifest.log_position.epoch)
             position = manifest.log_position
+            if position.epoch != epoch:
+                raise LeaseLost(epoch=position.epoch)
+
             content_ids = {str(node): content_id for node, content_id in replica_content_ids.items()}
-            manifest = msgspec.structs.replace(manifest, repositories=repositories)
-            self._open(expected, on_progress=on_progress).publish_manifest(
-                msgspec.structs.replace(
-                    manifest,
-                    log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
-                    checkpoint_log_time_ms=position.time_ms,
-                    impact=dict(impact),
-                    replica_content_ids=content_ids or None,
-                    policy=origin.policy,
-                    manual_run=origin.manual_run,
-                    policies=policies,
-                    authority_fingerprints=self._owner.list_authority_fingerprints(),
-                ),
-                on_locked=on_progress,
+            repository = self._open(expected, on_progress=on_progress)
+            manifest = msgspec.structs.replace(
+                manifest,
+                repositories=repositories,
+                log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
+                checkpoint_log_time_ms=position.time_ms,
+                impact=dict(impact),
+                replica_content_ids=content_ids or None,
+                policy=origin.policy,
+                manual_run=origin.manual_run,
+                policies=policies,
+                authority_fingerprints=self._owner.list_authority_fingerprints(),
             )
+            repository.publish_manifest(manifest, on_locked=on_progress)
 
         await self.in_lane(Lane.BACKUP).run_blocking(write_manifest)
 
@@ -521,11 +544,11 @@ class RepositoryHandle:
             return await self._owner.load_policies()
         except QuiesceError as error:
             # A snapshot without the policies is better than none.
-            log.warning("the snapshot is published without the policies", error=error.message())
+            log.warning("publishing the snapshot without policies", error=error.message())
             return None
 
     async def withdraw_snapshot(self, snapshot_id: str, reason: str) -> bool:
-        """Make sure that a snapshot will never be published. Return False if it is published already.
+        """Make sure that a snapshot will never be published. Return False if it was already published.
 
         Raises:
             RepositoryFull, RepositoryUnusable: it is unknown whether the snapshot is published.
@@ -536,10 +559,10 @@ class RepositoryHandle:
         )
 
     async def list_snapshots(self) -> list[snapshots_pb2.SnapshotSummary]:
-        """Return the snapshots, oldest first. Those with a damaged manifest come before them."""
+        """Return all snapshots: first the ones with a damaged manifest, then the rest from oldest to newest."""
 
         def warn_damaged_drill(damage: DamagedObject) -> None:
-            log.warning("the record of a restore drill cannot be read", error=damage.message())
+            log.warning("could not read a restore drill record", error=damage.message())
 
         return await self.run(lambda repository: summarise_all_snapshots(repository, warn_damaged_drill))
 
@@ -550,17 +573,17 @@ class RepositoryHandle:
         return await self.run(lambda repository: find_snapshot(repository, snapshot_id, source_cluster, lineage))
 
     async def has_archive(self, cluster_id: str) -> bool:
-        """Return whether a repository may have change files of a cluster."""
+        """Return whether the repository may contain change files for a cluster."""
         return cluster_id in await self.run(list_archived_timelines)
 
     async def read_protection(self) -> RepositoryProtection:
-        """Check a repository, and return its protection. A node that restores from it must find the same."""
+        """Verify and return the repository's protection. A node that restores from it must find the same values."""
         return await self.run(lambda repository: repository.protection.to_message())
 
     async def read_lock_days(self) -> int:
-        """Return for how many days a repository locks its snapshots; 0: for none.
+        """Return the repository's object lock period in days, or 0 if it is not locked.
 
-        If the repository does not answer, this is the value that the cluster remembers.
+        If the repository does not respond, return the value recorded in the cluster.
         """
         try:
             async with limit_repository_wait(self.location, _LOCK_DAYS_TIMEOUT_S):
@@ -569,15 +592,15 @@ class RepositoryHandle:
             return self.expected_protection.lock_days
 
     async def put_drill_record(self, record: DrillRecord) -> None:
-        """Store the record of a drill beside its snapshot.
+        """Store the result of a restore drill next to its snapshot.
 
         Raises:
-            RepositoryFull, RepositoryUnusable: it was not written.
+            RepositoryFull, RepositoryUnusable: the record was not written.
         """
         await self.run(lambda repository: put_drill_record(repository, record))
 
     async def verify_snapshot(self, snapshot_id: str, on_progress: Callable[[VerifyProgress], None]) -> None:
-        """Check every object of a snapshot. `on_progress` runs on the working thread, and may raise an error to stop.
+        """Check every object of a snapshot. `on_progress` runs in the worker thread, and can raise to abort the check.
 
         Raises:
             DamagedObject: the first damaged object.
@@ -594,10 +617,13 @@ class RepositoryHandle:
 
     @contextlib.asynccontextmanager
     async def pin_temporarily(self, snapshot_id: str, reason: str) -> AsyncIterator[None]:
-        """Protect a snapshot from removal while the block runs.
+        """Pin a snapshot for the duration of the `async with` block, so that it cannot be deleted.
+
+        The pin is acquired and released in threads that cannot be cancelled. `lock` and `released` ensure that no
+        pin is left behind if the release overtakes a slow acquisition.
 
         Raises:
-            UnknownSnapshot, SnapshotBeingRemoved: it cannot be protected.
+            UnknownSnapshot, SnapshotBeingRemoved: the snapshot cannot be pinned.
         """
         pin = contextlib.ExitStack()
         lock = threading.Lock()
@@ -625,12 +651,12 @@ class RepositoryHandle:
             try:
                 await self.run_blocking(release_pin)
             except (RepositoryBusy, RepositoryStalled):
-                # The pin must not stay because of other calls.
+                # Bypass the thread limit, so that other slow calls cannot prevent the release.
                 start_in_thread(release_pin)
 
 
 def decode_draft(draft: bytes) -> Manifest:
-    """Return the manifest in a worker's draft. Raises QuiesceError if the draft is malformed."""
+    """Decode a snapshot worker's draft manifest. Raises QuiesceError if it is malformed."""
     try:
         return decode_manifest(draft)
     except MalformedObject as error:
@@ -638,26 +664,27 @@ def decode_draft(draft: bytes) -> Manifest:
 
 
 def _warn_unpinned(error: QuiesceError) -> None:
-    log.warning("a snapshot is read without a pin", error=error.message())
+    log.warning("could not pin the snapshot; reading it without a pin", error=error.message())
 
 
 def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
-    """Return the address of a repository that a request or a policy names.
+    """Resolve a repository name from a request or a policy to its configured address.
 
-    Callers cannot make this process, or a node, open another place than those in the configuration.
+    Only configured repositories are accepted, so a caller cannot make the coordinator or a node open an arbitrary
+    location.
 
     Args:
-        repository: the name. Empty: the default repository. The address of a repository also counts as its name,
-            because answers contain it, and so do the policies in old snapshots.
-        repositories: the addresses in the configuration, by name.
+        repository: the name, or empty for the default repository. A configured address is accepted too, because
+            responses and the policies in old snapshots contain addresses.
+        repositories: the configured addresses by name.
 
     Raises:
-        UnknownRepository: the configuration does not name it.
+        UnknownRepository: the repository is not configured.
     """
     name = repository or DEFAULT_REPOSITORY
     if name in repositories:
         return repositories[name]
-    # The address in a remedy has its profile.
+    # Addresses that users copy from error messages include the profile.
     address = strip_profile(name) if is_bucket_address(name) else name
     if address in repositories.values():
         return address
@@ -665,7 +692,7 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
 
 
 def require_snapshot_id(snapshot_id: str) -> str:
-    """Return the snapshot id in a request. Raises InvalidRequest if it is empty."""
+    """Return `snapshot_id`, or raise InvalidRequest if it is empty."""
     if not snapshot_id:
         raise InvalidRequest(detail="the snapshot id is missing; use `latest` for the newest snapshot")
     return snapshot_id

@@ -1,7 +1,8 @@
-"""The id, encryption and locks of each repository, as the cluster remembers them in the database `system`.
+"""Records each repository's protection (its id, encryption and object lock) in the cluster's `system` database.
 
-The cluster learns a repository when the leading coordinator first opens it. From then on, every coordinator and node
-refuses another repository at that address, until an administrator accepts it.
+The protection is recorded when the leading coordinator first opens the repository. From then on, coordinators and
+nodes reject a different repository at that address until an administrator accepts it. This ensures that replacing a
+repository never turns protection off (P14).
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ from quiesce_core.snapshot.manifest import MAX_KNOWN_REPOSITORIES, ProtectionDoc
 
 log = structlog.get_logger("repositories")
 
-# Snapshots must stay readable while the cluster is down or waits for a restore. So readers wait only briefly for it.
+# Readers wait only briefly for the cluster, because snapshots must stay readable while it is down or being restored.
 _REFRESH_TIMEOUT_S = 1.0
 _REFRESH_PAUSE_S = 10.0
 
 
 class KnownRepository(msgspec.Struct, frozen=True):
-    """What the cluster remembers about one address."""
+    """The protection recorded for one repository address."""
 
     location: str
     id: str
     encrypted: bool
     lock_days: int
-    # The names that last meant this address in the configuration.
+    # The configured names that most recently referred to this address.
     names: tuple[str, ...] = ()
-    # An administrator has accepted this protection. So it may hold copies of better protected snapshots.
+    # If an administrator accepted this protection, the repository may hold copies of better protected snapshots.
     accepted: bool = False
 
     @property
@@ -54,7 +55,7 @@ _DOCUMENTS = define_json_class(PROTECTION, KnownRepository, lambda repository: r
 
 
 class KnownRepositories:
-    """Reads and changes what the cluster remembers. `configured` has the addresses by name."""
+    """Caches and updates the recorded protection of all repositories. `configured` maps names to addresses."""
 
     def __init__(self, client: AsyncClient, configured: Mapping[str, str]) -> None:
         self._configured = configured
@@ -65,7 +66,7 @@ class KnownRepositories:
         self._refresh_after_s = 0.0
 
     async def load(self) -> None:
-        """Read the documents. Writers call this first. Raises QuiesceError if the cluster does not answer."""
+        """Reload the cache. Call this before writing to a repository. Raises QuiesceError if the cluster is down."""
         async with self._lock:
             await self._load_entries()
 
@@ -74,7 +75,7 @@ class KnownRepositories:
         self._refresh_after_s = 0.0
 
     async def refresh(self) -> None:
-        """Read the documents if the cluster answers quickly. Otherwise keep the last ones."""
+        """Reload the cache if the cluster responds quickly. Otherwise, keep the cached values."""
         if time.monotonic() < self._refresh_after_s:
             return
         try:
@@ -86,7 +87,8 @@ class KnownRepositories:
     def get_expected_protection(self, location: str) -> Protection:
         """Return the protection that the repository at an address must have.
 
-        A new address has no id yet. It must be as well protected as the previous address of its name.
+        For a new address, any id is accepted. But if a configured name was moved to it, it must be at least as well
+        protected as the address that the name referred to before.
         """
         if location in self._entries:
             return self._entries[location].value.protection
@@ -103,21 +105,26 @@ class KnownRepositories:
     async def store_protection(
         self, location: str, actual: Protection, *, replace: bool = False, accept: bool = False
     ) -> None:
-        """Store the protection of a repository.
+        """Record a repository's protection in the cluster. By default, a recorded protection is not overwritten.
 
         Args:
-            location: its address.
-            actual: its protection, which `open_repository` has checked.
-            replace: this coordinator has just created it. Otherwise the protection of a known address stays.
-            accept: an administrator has accepted it. This replaces the stored protection, too.
+            location: the repository address.
+            actual: the protection, as verified by `open_repository`.
+            replace: overwrite the recorded protection, because this coordinator just created the repository.
+            accept: overwrite the recorded protection, and mark it as accepted by an administrator.
 
         Raises:
-            QuiesceError: the cluster does not answer.
+            QuiesceError: the cluster is unreachable.
         """
         async with self._lock:
             await retry_on_conflict(lambda: self._write_entry(location, actual, replace=replace, accept=accept))
 
     async def _write_entry(self, location: str, actual: Protection, *, replace: bool, accept: bool) -> None:
+        """Record a repository's protection (id, encryption and object lock) and its configured names in the cluster.
+
+        An existing protection is overwritten only with `replace` (the repository was just created) or `accept` (an
+        administrator approved it). The names are removed from any address that they referred to before.
+        """
         await self._load_entries()
         entry = self._entries.get(location)
         names = self._find_names(location)
@@ -134,12 +141,13 @@ class KnownRepositories:
                 await self._store.compare_and_set(entry, repository)
             if repository.protection != before.protection:
                 log.warning("repository replaced", repository=location, before=str(before.protection), now=str(actual))
+
         for previous in self._find_predecessors(location):
             other_names = tuple(name for name in previous.value.names if name not in names)
             await self._store.compare_and_set(previous, msgspec.structs.replace(previous.value, names=other_names))
 
     def to_manifest_documents(self) -> list[ProtectionDocument]:
-        """Return the documents for a manifest. A restored cluster begins with them."""
+        """Return the documents to store in a manifest, so that a restored cluster inherits them."""
         entries = list(self._entries.values())[-MAX_KNOWN_REPOSITORIES:]
         return [ProtectionDocument(**_DOCUMENTS.encode(entry.value)) for entry in entries]
 
@@ -147,7 +155,7 @@ class KnownRepositories:
         return tuple(sorted(name for name, address in self._configured.items() if address == location))
 
     def _find_predecessors(self, location: str) -> list[StoredDocument[KnownRepository]]:
-        """Return the documents of the other addresses that had a name of this address."""
+        """Return the documents of other addresses that previously had one of this address's names."""
         names = set(self._find_names(location))
         return [
             entry

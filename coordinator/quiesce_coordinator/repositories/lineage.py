@@ -1,7 +1,10 @@
-"""Keeps a cluster from adding snapshots to the lineage of another one, until an operator has decided.
+"""Stops a cluster from backing up into a history that is not its own, until an operator confirms it.
 
-An empty cluster that was installed in the place of a lost one looks healthy, and so does one that was set back to an
-old copy of its disks. Their snapshots must not take the place of those with the data. See docs/decisions/0086.
+A cluster looks healthy even if it was reinstalled empty after a loss, or rolled back to an old copy of its disks. Its
+new snapshots must not displace the ones that contain the real data. See docs/decisions/0086.
+
+A cluster's lineage is its id, its name and the clusters that it was restored or salvaged from. A timeline is one
+linear history of a cluster. Confirming a rollback with `quiesce snapshots accept-loss` starts a new timeline.
 """
 
 from __future__ import annotations
@@ -41,23 +44,24 @@ from quiesce_core.snapshot.manifest import Manifest
 
 
 class WindowMark(msgspec.Struct, frozen=True):
-    """A log index, and its time among the changes in Unix milliseconds."""
+    """A point in a recovery window: a log index and its change timestamp in Unix milliseconds."""
 
     index: int = 0
     time_ms: int = 0
 
 
 class LineageDecisions(msgspec.Struct, frozen=True):
-    """What operators have decided about snapshots that this cluster cannot account for.
+    """Operators' decisions about snapshots that are not part of this cluster's history.
 
     Args:
-        unrelated_clusters: ids of clusters that have the same name, and another lineage.
-        abandoned_snapshots: ids of snapshots that this cluster made before it was set back to an earlier state.
-        handed_over: by the id of another cluster, the log index up to which retention applies to its snapshots.
-        timeline: the timeline that began with the last confirmation after the cluster was set back.
-        earlier_timelines: the timelines that it has left.
-        diverged: by timeline, the repository whose archive has diverged. The evidence may be trimmed, so it is stored.
-        accepted_losses: by repository, up to where its recovery window may be shorter than its policy says.
+        unrelated_clusters: the ids of clusters with the same name but a different lineage.
+        abandoned_snapshots: the ids of snapshots that this cluster made before it was rolled back.
+        handed_over: for each other cluster id, the log index up to which our retention applies to its snapshots.
+        timeline: the timeline that started when the last rollback was confirmed.
+        earlier_timelines: the timelines that the cluster has abandoned.
+        diverged: for each timeline, the repository whose archive has diverged from the cluster. This is stored
+            because the evidence may be trimmed from the change log.
+        accepted_losses: for each repository, the point up to which losses in the recovery window are accepted.
     """
 
     unrelated_clusters: frozenset[str] = frozenset()
@@ -69,13 +73,13 @@ class LineageDecisions(msgspec.Struct, frozen=True):
     accepted_losses: dict[str, WindowMark] = {}
 
     def get_timeline_id(self, cluster_id: str) -> str:
-        """Return the present timeline of the cluster. A salvaged cluster has this document from its ancestor."""
+        """Return the cluster's current timeline, ignoring one that a salvaged cluster inherited from its ancestor."""
         return self.timeline if self.timeline and is_timeline_of(self.timeline, cluster_id) else cluster_id
 
-    def list_strangers(self, window: RecoveryWindow, lineage: Lineage) -> list[Manifest]:
-        """Return those of `LineageRule.list_strangers` that no operator has accepted."""
-        strangers = LineageRule(window).list_strangers(lineage)
-        return [entry for entry in strangers if entry.cluster_id not in self.unrelated_clusters]
+    def list_unaccepted_snapshots(self, window: RecoveryWindow, lineage: Lineage) -> list[Manifest]:
+        """Return the snapshots of related clusters that ran in parallel with this one and are not accepted yet."""
+        snapshots = LineageRule(window).list_rival_snapshots(lineage)
+        return [snapshot for snapshot in snapshots if snapshot.cluster_id not in self.unrelated_clusters]
 
 
 _DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "decisions")
@@ -83,7 +87,7 @@ _DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "d
 
 @dataclass(frozen=True, slots=True)
 class OwnLog:
-    """What the cluster knows of its own past: its last committed index, and its backup jobs.
+    """The cluster's evidence of its own history: its commit index and the ids of its backup jobs.
 
     Jobs that started before `jobs_since_ms`, in Unix milliseconds, may have been deleted.
     """
@@ -93,10 +97,11 @@ class OwnLog:
     jobs_since_ms: int = 0
 
     def lacks_snapshot(self, manifest: Manifest) -> bool:
-        """Return whether a snapshot with the id of this cluster is of a state that the cluster never had."""
+        """Return whether one of this cluster's snapshots is missing from its history, which indicates a rollback."""
         if manifest.log_position.index > self.commit_index:
             return True
-        # A log that was set back soon passes the index again. But a job enters the log before its checkpoint does.
+        # A rolled-back log soon grows past that index again. But a backup job is committed before its checkpoint, so
+        # a missing job also reveals the rollback.
         impact = manifest.impact or {}
         job_id = impact.get("job_id")
         started_ms = impact.get("started_ms")
@@ -107,7 +112,11 @@ class OwnLog:
 def find_conflicts(
     manifests: Sequence[Manifest], lineage: Lineage, log: OwnLog, decisions: LineageDecisions
 ) -> list[Manifest]:
-    """Return the snapshots about which an operator must decide before the cluster adds its own."""
+    """Return the snapshots that block new backups until an operator accepts them.
+
+    A snapshot conflicts if this cluster made it and was then rolled back, or if it comes from a cluster with the same
+    name that is neither an ancestor nor a descendant. Snapshots that `decisions` already covers are left out.
+    """
     descendants = {
         manifest.cluster_id
         for manifest in manifests
@@ -129,7 +138,7 @@ def find_conflicts(
 
 
 def inherit_decisions(decisions: LineageDecisions, manifests: Sequence[Manifest], lineage: Lineage) -> LineageDecisions:
-    """Add what was confirmed for the ancestors, so that a restore does not ask the operator again."""
+    """Add the decisions from the ancestors' manifests, so that the operator is not asked again after a restore."""
     ancestor_manifests = [
         manifest for manifest in manifests if manifest.cluster_id != lineage.cluster_id and lineage.includes(manifest)
     ]
@@ -145,9 +154,9 @@ def inherit_decisions(decisions: LineageDecisions, manifests: Sequence[Manifest]
 
 
 class LineageChecker:
-    """Compares repositories with the lineage of the cluster, and stores the decisions of operators.
+    """Compares repositories with the cluster's lineage, and stores the operators' decisions.
 
-    The methods raise the errors of the cluster and of the repository.
+    All methods propagate cluster and repository errors.
     """
 
     def __init__(self, client: DaemonClient, jobs: JobStore) -> None:
@@ -157,7 +166,7 @@ class LineageChecker:
         self._store = ConfirmedDocumentStore(client, _DECISIONS)
 
     async def load_decisions(self) -> LineageDecisions:
-        """Return what operators have decided."""
+        """Read the operators' decisions from the cluster."""
         return await self._store.load_single() or LineageDecisions()
 
     async def fetch_timeline_id(self) -> str:
@@ -171,20 +180,20 @@ class LineageChecker:
         return timeline_id
 
     async def load_diverged_location(self) -> str:
-        """Return the address of the repository whose archive is known to have diverged, or an empty text."""
+        """Return the address of the repository whose archive is known to have diverged, or an empty string."""
         decisions = await self.load_decisions()
         return decisions.diverged.get(decisions.get_timeline_id(self._client.cluster_id or ""), "")
 
     async def record_divergence(self, timeline_id: str, location: str) -> None:
-        """Refuse all backups until an operator has confirmed a new lineage."""
+        """Record that an archive has diverged, which blocks all backups until an operator confirms a new lineage."""
         await self._update_decisions(lambda decisions: replace(decisions, diverged={timeline_id: location}))
 
     async def check_archive(self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None) -> str:
-        """Return the present timeline. Raise ArchiveDiverged if its archive has other changes than the cluster."""
+        """Return the current timeline id. Raise ArchiveDiverged if its archive does not match the cluster's changes."""
         timeline_id = await self.fetch_timeline_id()
         run = repository.run_blocking
         archive = await repository.run(lambda opened: Archive(opened, timeline_id), on_progress=on_progress)
-        # An archive that cannot be read must not stop the backups, which are then the only protection.
+        # A damaged archive must not block snapshots, because they are then the only protection left.
         with contextlib.suppress(DamagedObject):
             if (end := await repository.run_blocking(archive.read_end)) is not None:
                 change_log = await fetch_change_log(self._client)
@@ -198,21 +207,23 @@ class LineageChecker:
     ) -> None:
         """Check that the cluster may add snapshots to a repository.
 
-        This reads all manifests. Other threads call `on_progress` whenever the repository has answered.
+        This reads all manifests. `on_progress` is called from other threads after each repository operation.
 
         Raises:
-            LineageConflict: it has snapshots of this name from another lineage.
-            ArchiveDiverged: an archive has changes that the cluster lacks.
+            LineageConflict: the repository contains snapshots with this cluster name but a different history.
+            ArchiveDiverged: an archive contains changes that are missing from the cluster.
         """
         await self.check_archive(repository, on_progress)
         lineage, conflicts = await self._find_repository_conflicts(repository, on_progress)
         if not conflicts:
             return
+
+        # The error suggests restoring this snapshot, so prefer one that contains all databases.
         newest = max(conflicts, key=lambda manifest: (manifest.complete, manifest.log_position.time_ms))
         if newest.cluster_id == lineage.cluster_id:
-            detail = "is ahead of its log: the cluster was set back to an earlier state"
+            detail = "is ahead of the cluster's log, which means that the cluster was rolled back"
         else:
-            detail = f"is of another cluster with the same name, with the id {newest.cluster_id}"
+            detail = f"belongs to another cluster with the same name (id {newest.cluster_id})"
         raise reasons.lineage_conflict(
             cluster_name=lineage.name,
             repository=repository.location,
@@ -222,7 +233,10 @@ class LineageChecker:
         )
 
     async def is_abandoned(self, manifest: Manifest, *, with_changes: bool) -> bool:
-        """Return whether this cluster, or an ancestor, was set back from a snapshot, or from the changes after it."""
+        """Return whether a rollback removed a snapshot from the history of this cluster or an ancestor.
+
+        With `with_changes`, also return True if the rollback only affects the changes archived after the snapshot.
+        """
         decisions = await self.load_decisions()
         is_left = manifest.timeline_id in decisions.earlier_timelines or manifest.timeline_id in decisions.diverged
         if manifest.snapshot_id in decisions.abandoned_snapshots or (with_changes and is_left):
@@ -231,26 +245,34 @@ class LineageChecker:
         return is_own and (await self._read_own_log([manifest])).lacks_snapshot(manifest)
 
     async def confirm_new_lineage(self, repository: RepositoryHandle, *, dry_run: bool) -> tuple[list[Manifest], bool]:
-        """Accept what `check_lineage_conflicts` refuses, and the strangers. Nothing in the repository is changed.
+        """Record that an operator accepts the repository's conflicting snapshots, so that backups can continue.
 
-        Return these snapshots, and whether an archive has diverged.
+        Other clusters are marked as unrelated. If this cluster was rolled back, its conflicting snapshots are marked
+        as abandoned and it starts a new timeline: a separate archive, so that the two histories never mix. The
+        decisions are stored in the cluster, and the repository itself is never modified.
+
+        Returns:
+            The accepted snapshots, and whether an archive had diverged.
         """
+        # This call is only made to record a divergence that has not been noticed yet.
         with contextlib.suppress(ArchiveDiverged):
             await self.check_archive(repository)
         lineage, conflicts = await self._find_repository_conflicts(repository)
         window = await repository.run(compute_window)
         known = await self.load_decisions()
-        conflicts += await repository.run_blocking(lambda: known.list_strangers(window, lineage))
+        conflicts += await repository.run_blocking(lambda: known.list_unaccepted_snapshots(window, lineage))
+
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
         abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
-        left_id = known.get_timeline_id(lineage.cluster_id)
+        old_timeline_id = known.get_timeline_id(lineage.cluster_id)
 
         def add_confirmation(decisions: LineageDecisions) -> LineageDecisions:
-            if abandoned or left_id in decisions.diverged:
+            was_rolled_back = bool(abandoned) or old_timeline_id in decisions.diverged
+            if was_rolled_back:
                 stored_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
                 timeline_id = generate_timeline_id(lineage.cluster_id)
-                left_ids = decisions.earlier_timelines | {left_id, *stored_ids}
-                decisions = replace(decisions, timeline=timeline_id, earlier_timelines=left_ids, diverged={})
+                earlier_ids = decisions.earlier_timelines | {old_timeline_id, *stored_ids}
+                decisions = replace(decisions, timeline=timeline_id, earlier_timelines=earlier_ids, diverged={})
             return replace(
                 decisions,
                 unrelated_clusters=decisions.unrelated_clusters | unrelated,
@@ -259,10 +281,10 @@ class LineageChecker:
 
         if not dry_run:
             await self._update_decisions(add_confirmation)
-        return conflicts, left_id in known.diverged
+        return conflicts, old_timeline_id in known.diverged
 
     async def accept_window_loss(self, location: str) -> None:
-        """Let a repository's window count as young again, so that the times which it has lost raise no alarm."""
+        """Accept all losses in a repository's recovery window up to now, so that they no longer raise an alarm."""
         change_log = await fetch_change_log(self._client)
         accepted = {location: WindowMark(change_log.last.index, change_log.time_ms)}
         await self._update_decisions(lambda old: replace(old, accepted_losses=old.accepted_losses | accepted))
@@ -270,15 +292,17 @@ class LineageChecker:
     async def find_other_cluster_snapshots(
         self, repository: RepositoryHandle, selector: str
     ) -> tuple[list[Manifest], bool]:
-        """Return the snapshots of one other cluster, and whether all of them are in the lineage of this one.
+        """Return the snapshots of the other cluster that `selector` identifies by name or id.
+
+        The second result is True if all of these snapshots are part of this cluster's lineage.
 
         Raises:
-            UnknownSnapshot: no other cluster with snapshots in the repository fits the selector.
-            SeveralClusters: more than one does.
+            UnknownSnapshot: the selector matches no other cluster in the repository.
+            SeveralClusters: the selector matches more than one.
             InvalidRequest: the selector is empty.
         """
         if not selector:
-            raise InvalidRequest(detail="the id of the other cluster is missing; `quiesce snapshots` shows the ids")
+            raise InvalidRequest(detail="the other cluster's id is required; run `quiesce snapshots` to list the ids")
         manifests = await _read_manifests(repository)
         lineage = await self.fetch_lineage()
         others = [
@@ -297,7 +321,7 @@ class LineageChecker:
         return others, all(map(lineage.includes, others))
 
     async def adopt_snapshots(self, manifests: Sequence[Manifest]) -> None:
-        """Let retention apply to these snapshots of one other cluster, but not to those that it makes later."""
+        """Put these snapshots of another cluster under our retention rules. Its later snapshots are not affected."""
         cluster_id = manifests[0].cluster_id
         index = max(manifest.log_position.index for manifest in manifests)
 
@@ -312,7 +336,7 @@ class LineageChecker:
         await self._update_decisions(add_handover)
 
     async def build_manifest_fields(self) -> dict[str, object]:
-        """Return the fields of a new manifest that say to which lineage it belongs."""
+        """Return the fields that identify the lineage in a new manifest."""
         lineage = await self.fetch_lineage()
         decisions = await self.load_decisions()
         return {
@@ -331,7 +355,7 @@ class LineageChecker:
     async def _find_repository_conflicts(
         self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
     ) -> tuple[Lineage, list[Manifest]]:
-        # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
+        # Read the repository before the log, so that the log includes the job and position of every listed snapshot.
         manifests = await _read_manifests(repository, on_progress)
         lineage = await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
@@ -339,7 +363,7 @@ class LineageChecker:
         return lineage, find_conflicts(manifests, lineage, await self._read_own_log(own_manifests), decisions)
 
     async def _read_own_log(self, own_manifests: Sequence[Manifest]) -> OwnLog:
-        """Return what the cluster knows of its past. If one replica lacks the job of a snapshot, a majority decides."""
+        """Read the commit index and the backup jobs. If they suggest a rollback, confirm it with a majority read."""
         log = await self._read_own_log_from(self._jobs)
         if any(map(log.lacks_snapshot, own_manifests)):
             return await self._read_own_log_from(self._confirmed_jobs)
@@ -349,11 +373,13 @@ class LineageChecker:
         entries = sort_newest_first(await jobs.load_all())
         commit_index = (await self._client.admin.get_change_log()).log_end.position.index
         return OwnLog(
-            commit_index, frozenset(entry.value.id for entry in entries), self._jobs.find_prune_horizon_ms(entries)
+            commit_index=commit_index,
+            job_ids=frozenset(entry.value.id for entry in entries),
+            jobs_since_ms=self._jobs.find_prune_horizon_ms(entries),
         )
 
     async def _update_decisions(self, change: Callable[[LineageDecisions], LineageDecisions]) -> LineageDecisions:
-        """Store a change. The archiver, a backup and a copy may all notice the same thing at the same time."""
+        """Apply `change` to the stored decisions. Retry on conflict, because the archiver, backups and copies race."""
         return await retry_on_conflict(lambda: self._try_update_decisions(change))
 
     async def _try_update_decisions(self, change: Callable[[LineageDecisions], LineageDecisions]) -> LineageDecisions:
@@ -368,5 +394,5 @@ class LineageChecker:
 async def _read_manifests(
     repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
 ) -> list[Manifest]:
-    # The cluster of a damaged manifest is unknown. Backups must continue, because they repair the repository.
+    # Skip damaged manifests. Their cluster is unknown, and backups must continue because they repair the repository.
     return await repository.run(lambda opened: opened.list_snapshots(lambda _: None), on_progress=on_progress)

@@ -1,7 +1,7 @@
-"""Searches the history of this cluster, and of the primaries before it, for `quiesce history` and `quiesce undo`.
+"""Searches the archived history of this cluster and its former primaries, for `quiesce history` and `quiesce undo`.
 
-A user asks right after a mistake, when the archive is seconds behind. So each search first waits until the archive has
-all writes that were confirmed before the call (neondatabase/neon#2579).
+Users typically search right after a mistake, while the archive is still a few seconds behind. Each search therefore
+waits until the archive contains all writes that were acknowledged before the call (neondatabase/neon#2579).
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest
 Result = TypeVar("Result")
 _POLL_S = 0.25
 _ARCHIVER_START_S = 105
-# Nothing marks the last write of a statement. One that has not written for this long counts as ended.
+# The last write of a statement is not marked, so a statement is considered finished after this long without a write.
 _QUIET_S = 2.0
-# With the wait for the archive, this is below the time of a call. So the caller gets the error that helps.
+# The wait and the search must finish before the call's deadline, so that the caller gets a specific error.
 _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 
 
@@ -62,7 +62,11 @@ class StatementSearch:
     async def find_point(
         self, repository: RepositoryHandle, request: RecoverRequest | OpenSnapshotDatabaseRequest, lineage: Lineage
     ) -> tuple[Manifest, ResolvedTarget | None]:
-        """Return what `targets.find_point` does, also for a target that the archive has not reached yet."""
+        """Resolve a request to a base snapshot and, if it specifies `at`, a recovery target after that snapshot.
+
+        This wraps `targets.find_point`. If the target is outside the recovery window but may simply not be archived
+        yet, wait for the archiver and try once more. If waiting does not help, the original error is raised.
+        """
         snapshot_id = request.snapshot_id or LATEST
         target = request.at
         if not request.HasField("at"):
@@ -79,28 +83,35 @@ class StatementSearch:
         except QuiesceError as error:
             if not is_error(error, reasons.outside_recovery_window):
                 raise
-            if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
+            may_be_archived_soon = target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS
+            if may_be_archived_soon:
                 with suppress_errors(
                     reasons.change_log_off, reasons.no_archive, reasons.archive_behind, ArchiveDiverged
                 ):
                     timeline_id = await self._lineage_checker.check_archive(repository)
                     await self._wait_for_log_time(target.time_ms)
-                    return await resolve(
-                        (timeline_id, await self._wait_for_archive(repository, timeline_id, target.time_ms))
-                    )
+                    change_log = await self._wait_for_archive(repository, timeline_id, target.time_ms)
+                    return await resolve((timeline_id, change_log))
             raise
 
     async def _wait_for_log_time(self, time_ms: int) -> None:
-        """Wait until no more changes can get this time. The time of an idle log advances every two seconds."""
+        """Wait until no new change can get the timestamp `time_ms`. An idle log's time advances every two seconds."""
         deadline_s = time.monotonic() + ARCHIVE_WAIT_S
         while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
 
     async def read_history(self, repository: RepositoryHandle, request: GetHistoryRequest) -> GetHistoryResponse:
-        """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
+        """Wait for the archive to catch up, then search it for the requested history.
+
+        If the archive does not catch up in time, the search runs anyway and the response includes a warning.
+
+        Raises:
+            HistoryTimeout: the search took too long.
+        """
         replication = await self._client.admin.get_replication()
         if replication.role == CLUSTER_ROLE_STANDBY:
             raise build_read_only_error(replication)
+
         warnings = []
         timeline_id = await self._lineage_checker.fetch_timeline_id()
         try:
@@ -110,6 +121,7 @@ class StatementSearch:
             if not is_error(error, reasons.archive_behind):
                 raise
             warnings.append(error.message())
+
         timeout = reasons.history_timeout(seconds=_HISTORY_S)
         response = await self._search(
             repository, timeline_id, lambda chain: read_history(chain, request, _HISTORY_S / 2), _HISTORY_S, timeout
@@ -118,45 +130,48 @@ class StatementSearch:
         return response
 
     async def resolve_undo(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
-        """Put the statements, their database and the recovery point before them into a request.
+        """Find the statements to undo in the archive, and complete `request` in place.
+
+        The request receives the statements, their database and the recovery point just before them.
 
         Raises:
-            ArchiveBehind: the archive may lack a part of a statement, or later writes.
-            PromotionNotArchived: the cluster has changed since its promotion, and its policy is still paused.
-            StatementRunning: a statement still writes.
-            QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
+            ArchiveBehind: part of a statement, or later writes, may not be archived yet.
+            PromotionNotArchived: the cluster was modified after its promotion, and its policy is still paused.
+            StatementRunning: a statement is still writing.
+            QuiesceError: see `undo_selection.resolve_undo`. Statements in databases that the caller cannot access
+                are reported as unknown.
         """
         timeline_id = await self._lineage_checker.check_archive(repository)
         change_log = await self._fetch_change_log()
         if await self._is_paused_since_promotion(change_log):
+            # This promoted standby has no archive yet. The old primary's archive is enough if nothing changed since.
             if not await is_unchanged_since_promotion(self._client, change_log):
                 raise reasons.promotion_not_archived()
             unarchived = ArchiveRange(timeline_id=timeline_id, after=change_log.enabled_at)
             await self._find_statements(repository, timeline_id, request, unarchived)
             return
+
         now_ms = (await self._wait_for_archive(repository, timeline_id)).time_ms
         total = await self._find_statements(repository, timeline_id, request)
         if now_ms - total.last_ms < _QUIET_S * 1000:
-            last = ChangePosition.from_message(total.last)
+            # The last write is very recent. Search again after a pause to see whether the statement is still running.
+            last_write = ChangePosition.from_message(total.last)
             await asyncio.sleep(_QUIET_S)
             await self._wait_for_archive(repository, timeline_id)
-            if (
-                ChangePosition.from_message((await self._find_statements(repository, timeline_id, request)).last)
-                != last
-            ):
+            total = await self._find_statements(repository, timeline_id, request)
+            if ChangePosition.from_message(total.last) != last_write:
                 raise reasons.statement_running(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
-        """Wait until the archive has all writes so far, although its archiver starts again.
+        """Wait until all writes so far are archived, allowing extra time for the archiver to restart.
 
         Raises:
-            ArchiveBehind, PromotionNotArchived: it lacks some writes.
+            ArchiveBehind, PromotionNotArchived: some writes are still not archived.
         """
         if await self._is_paused_since_promotion(await self._fetch_change_log()):
             raise reasons.promotion_not_archived()
-        await self._wait_for_archive(
-            repository, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
-        )
+        timeline_id = await self._lineage_checker.fetch_timeline_id()
+        await self._wait_for_archive(repository, timeline_id, extra_s=_ARCHIVER_START_S)
 
     async def _is_paused_since_promotion(self, change_log: ChangeLogStatus) -> bool:
         return await self._has_archived_nothing_since_promotion(change_log) and await self._is_archive_paused()
@@ -173,6 +188,11 @@ class StatementSearch:
         request: RecoverRequest,
         unarchived: ArchiveRange | None = None,
     ) -> StatementSummary:
+        """Search the archive for the statements to undo, store them in `request`, and return their combined summary.
+
+        Only databases that the caller may use are considered. `unarchived` is set on a promoted standby whose own
+        timeline has no archive yet.
+        """
         caller = CALLER.get()
 
         def is_allowed(database: str) -> bool:
@@ -191,12 +211,19 @@ class StatementSearch:
     async def _wait_for_archive(
         self, repository: RepositoryHandle, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
     ) -> ChangeLogStatus:
-        """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
+        """Poll the archive until it contains the cluster's latest change, or has passed `until_ms` if that is set.
+
+        Return the change log status from the start of the wait. `extra_s` extends the default timeout.
+
+        Raises:
+            NoArchive: the repository has no archive for this timeline.
+            ArchiveBehind: the archive did not catch up in time.
+        """
         wait_s = ARCHIVE_WAIT_S + extra_s
         change_log = await self._fetch_change_log()
         deadline_s = time.monotonic() + wait_s
         last = ChangePosition.from_message(change_log.last)
-        # Just after the policy of a promoted standby is resumed, its archiver has not written the first file yet.
+        # Right after a promoted standby's policy is resumed, it is normal for the archive not to exist yet.
         is_starting = (
             await self._has_archived_nothing_since_promotion(change_log) and not await self._is_archive_paused()
         )
@@ -227,7 +254,11 @@ class StatementSearch:
         timeout_s: float,
         timeout: QuiesceError,
     ) -> Result:
-        """Run a search in a thread. It stops at its next file after the deadline, or after the caller has gone."""
+        """Run `search` in a thread, on the archives of this timeline and of the cluster's former primaries.
+
+        A thread cannot be cancelled. Instead, it raises `timeout` at its next file read once `timeout_s` has elapsed
+        or the caller has stopped waiting.
+        """
         takeovers = (await self._lineage_checker.fetch_lineage()).list_takeovers()
         deadline_s = time.monotonic() + timeout_s
         is_abandoned = threading.Event()

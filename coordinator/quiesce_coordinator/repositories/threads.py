@@ -1,4 +1,4 @@
-"""Limits and stops the threads of calls that may hang for ever, such as those to a dead mount."""
+"""Threads for blocking calls that may hang forever, for example on a dead mount: a limit, and cooperative stopping."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _RETRY_MS = 1_000
 
 
 class _ThreadCancelled(Exception):
-    """Another coordinator leads now, or this one ends. Raised in the thread that copies or scrubs."""
+    """Raised in a copy or scrub thread to stop it, because the coordinator lost the leadership or is shutting down."""
 
 
 @contextlib.contextmanager
 def stop_on_exit() -> Iterator[Callable[[int, int], None]]:
-    """Yield a callback for the progress of a thread. After the block, it ends the thread with _ThreadCancelled."""
+    """Yield a progress callback for a thread. Once the block exits, the callback stops the thread by raising."""
     stopped = threading.Event()
 
     def check_stopped(_done: int, _total: int) -> None:
@@ -37,13 +37,13 @@ def stop_on_exit() -> Iterator[Callable[[int, int], None]]:
 
 
 class BackgroundThreads:
-    """Runs each call that may hang in its own thread. These threads do not keep the process from ending."""
+    """Runs each blocking call in its own thread, up to a limit. The threads do not prevent the process from exiting."""
 
     def __init__(self, limit: int = MAX_THREADS) -> None:
         self.slots = AdmissionController("").create_pool("threads", limit)
 
     async def run(self, repository: str, call: Callable[[], Result]) -> Result:
-        """Return the result of `call`. A cancellation stops the waiting, but not the call.
+        """Run `call` in a new thread and return its result. If the caller is cancelled, the thread keeps running.
 
         Raises:
             RepositoryBusy: too many earlier calls are still running.

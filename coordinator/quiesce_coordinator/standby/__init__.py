@@ -1,6 +1,6 @@
-"""A standby at a second site: it follows the primary's archive, and takes over the writes when an operator says so.
+"""Standby clusters, which follow the primary's archive from a second site until an operator promotes them.
 
-`supervisor.py`, `reporting.py` and `fencing.py` plan items of the work queue, and `switchover.py` serves the commands
-of operators. The two sites never call each other. Before its promotion, a standby writes nothing to a repository except
-the reports that its primary asks for.
+`supervisor.py`, `reporting.py` and `fencing.py` plan items for the work queue, and `switchover.py` handles the
+operator commands. The two sites communicate only through repositories. Until it is promoted, a standby writes nothing
+to a repository except the progress reports that its primary requests.
 """

@@ -1,7 +1,8 @@
-"""What a standby does before a forced promotion: it looks into all repositories, checks its right, and catches up.
+"""The steps before a forced promotion: survey the repositories, check that no other cluster took over, and catch up.
 
-The followed repository is often a copy, which lags behind the repository that the primary wrote to. So a failover asks
-every configured repository. Each has a time limit, because some of them were probably lost with the primary.
+A standby often follows a copy, which lags behind the repository that the primary writes to. A failover therefore
+reads every configured repository. Each call has a timeout, because some repositories were probably lost together with
+the primary.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ from quiesce_core.repository.archive.promotions import PromotionMarkers
 from quiesce_core.repository.storage.waiting import limit_repository_wait
 
 Result = TypeVar("Result")
-# The time for a few small requests to one repository.
+# The timeout for a few small requests to one repository.
 REPOSITORY_TIMEOUT_S = 10.0
-# An operator who waits longer, because of a slow link, gives those requests this share of the wait.
+# If the operator raises --wait because of a slow link, that timeout grows to this fraction of the wait.
 _WAIT_SHARE = 1 / 6
 
 
 @dataclass(kw_only=True, eq=False)
 class Failover:
-    """One attempt of a forced promotion. Call `survey_repositories` first. Every step can be repeated after a crash.
+    """One attempt at a forced promotion. Call `survey_repositories` first. Every step is safe to repeat after a crash.
 
     Args:
         replication: the state of the standby before the attempt.
-        allow_obsolete: turns the error StandbyObsolete into a warning.
-        wait_s: the time that the operator allows for the catch-up.
+        allow_obsolete: report StandbyObsolete as a warning instead of raising it.
+        wait_s: how long the operator is willing to wait for the standby to catch up.
     """
 
     context: UpkeepContext
@@ -54,15 +55,15 @@ class Failover:
     replication: Replication
     allow_obsolete: bool
     wait_s: float
-    # Whole sentences for the operator.
+    # Complete sentences, which are shown to the operator.
     warnings: list[str] = field(default_factory=list)
-    # The end of the primary's archive in each readable repository that contains it, by the name of the repository.
+    # Where the primary's archive ends, for each readable repository that contains it. Keyed by repository name.
     archive_ends: dict[str, ArchiveEnd] = field(default_factory=dict)
     _readable_names: list[str] = field(default_factory=list)
-    _plain_names: set[str] = field(default_factory=set)
+    _unencrypted_names: set[str] = field(default_factory=set)
 
     async def survey_repositories(self) -> None:
-        """Find out what each repository knows about the primary. This changes nothing.
+        """Find the end of the primary's archive in each repository, and collect warnings. This only reads.
 
         Raises:
             StandbyObsolete: another cluster has replaced the primary.
@@ -74,20 +75,20 @@ class Failover:
         if self.archive_ends and not self.replication.source.staging:
             age_ms = self.context.clock() - max(end.written_ms for end in self.archive_ends.values())
             if age_ms < MAX_QUIET_MS:
-                self.warnings.append(f"The primary may still run: its archive advanced {format_age(age_ms)}.")
+                self.warnings.append(f"The primary may still be running: it wrote to its archive {format_age(age_ms)}.")
 
     async def _read_archive_end(self, name: str) -> None:
         def read_end(repository: Repository) -> ArchiveEnd | None:
             if repository.encrypted is None:
-                self._plain_names.add(name)
+                self._unencrypted_names.add(name)
             return Archive(repository, self.replication.source.timeline_id).read_end()
 
         try:
             end = await self._call_repository(name, read_end)
         except QuiesceError as error:
-            # The remedy in the message, such as creating a new repository, is of no use during a failover.
+            # Omit the full message, because its advice, such as creating a new repository, is useless in a failover.
             self.warnings.append(
-                f"Repository `{name}` could not be read ({error.name}). Changes that only it contains are missing."
+                f"Repository `{name}` could not be read ({error.name}). Any changes stored only there will be missing."
             )
             return
         self._readable_names.append(name)
@@ -95,30 +96,36 @@ class Failover:
             self.archive_ends[name] = end
 
     def _warn_of_lost_users(self) -> None:
+        """Warn if catching up needs an unencrypted repository, which does not store user credentials."""
         source = self.replication.source
-        if not source.with_users or source.repository in self._plain_names or not self.archive_ends:
+        if not source.with_users or source.repository in self._unencrypted_names or not self.archive_ends:
             return
+        # Find the repository that is furthest ahead. In a tie, prefer an encrypted one.
         name = max(
-            self.archive_ends, key=lambda name: (self.archive_ends[name].position, name not in self._plain_names)
+            self.archive_ends, key=lambda name: (self.archive_ends[name].position, name not in self._unencrypted_names)
         )
-        if name in self._plain_names:
+        if name in self._unencrypted_names:
             self.warnings.append(
-                f"The last changes are only in repository `{name}`, which is not encrypted and so stores no passwords "
-                "or tokens. Catching up from it removes the users that changed in that time. Check `quiesce users`."
+                f"The latest changes are only in repository `{name}`, which is not encrypted and therefore stores no "
+                "passwords or tokens. Catching up from it removes any users that those changes modified. Check "
+                "`quiesce users` afterwards."
             )
 
     async def _check_for_replacement(self) -> None:
-        # A copy that lags would make a trial restore look like the primary's replacement.
+        """Raise StandbyObsolete, or warn, if any repository shows that another cluster replaced the primary."""
+        # Use the latest time from any repository. A lagging copy would make a test restore look like a replacement.
         last_alive_ms = max([self.replication.cursor.time_ms, *(end.time_ms for end in self.archive_ends.values())])
         check = partial(
             check_not_obsolete, source=self.replication.source, own_id=self._own_id, last_alive_ms=last_alive_ms
         )
-        checks = (self._run_check(name, check, "searched for another primary") for name in self._readable_names)
+        action = "checked for another primary"
+        checks = (self._run_check(name, check, action) for name in self._readable_names)
         was_checked = dict(zip(self._readable_names, await asyncio.gather(*checks), strict=True))
         if not was_checked.get(self.replication.source.repository):
+            # The followed repository is unreadable, so rely on the last periodic check.
             last_check = (await self.queue.load_results()).get_worst(CHECK_SOURCE_KEY)
             if last_check.reason == reasons.standby_obsolete.reason:
-                detail = "its primary had been replaced when its repository could last be read"
+                detail = "the last check of its repository showed that its primary had been replaced"
                 self._refuse_or_warn(reasons.standby_obsolete(detail=detail))
 
     async def catch_up(self, deadline_s: float) -> None:
@@ -132,7 +139,8 @@ class Failover:
         if target is None or target < ChangePosition.from_message(self.replication.cursor.position):
             sentences = ["no readable repository contains the end of the archive.", *self.warnings]
             raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
-        # One repository may contain the file that is damaged in another. So rounds repeat while they make progress.
+
+        # A file that is damaged in one repository may be intact in another, so repeat as long as there is progress.
         reached = await self._fetch_position()
         while reached < target:
             previous = reached
@@ -141,22 +149,26 @@ class Failover:
             if reached < target and (reached == previous or time.monotonic() >= deadline_s):
                 sentences = [f"it has reached position {reached} of {target}.", *failures]
                 raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
-        # This check comes last, so that an operator who gives up the damaged file loses nothing else.
+
+        # Check this last, so that an operator who decides to skip the damaged file loses nothing else.
         last_end = max(self.archive_ends.values(), key=lambda end: (end.number, bool(end.digest)))
         if not last_end.digest:
             raise reasons.standby_not_ready(detail=f"the last change file, number {last_end.number}, is damaged")
 
     def warn_of_unapplied_changes(self, reached: ChangePosition) -> None:
-        """Name the repositories whose last changes a promotion without a catch-up has given up."""
+        """Add a warning for each repository that contains changes after `reached`, which the promotion skipped."""
         for name, end in self.archive_ends.items():
             if end.position > reached:
-                self.warnings.append(f"Repository `{name}` reaches position {end.position}, which was not applied.")
+                self.warnings.append(
+                    f"Repository `{name}` contains changes up to position {end.position} that were not applied."
+                )
 
     async def _follow_each_repository(self, reached: ChangePosition, deadline_s: float) -> list[str]:
-        """Give each repository with later changes an equal share of the time. Return a sentence for each failure."""
+        """Apply changes from each repository that is ahead, splitting the time equally. Return the failure messages."""
         names = [name for name, end in self.archive_ends.items() if end.position > reached]
-        # Only an encrypted repository contains the changes of users. The followed one is usually the nearest.
-        names.sort(key=lambda name: (name in self._plain_names, name != self.replication.source.repository))
+        # Prefer encrypted repositories, because only they contain changes to users. Then prefer the followed
+        # repository, which is usually the nearest.
+        names.sort(key=lambda name: (name in self._unencrypted_names, name != self.replication.source.repository))
         failures = []
         for number, name in enumerate(names):
             timeout_s = (deadline_s - time.monotonic()) / (len(names) - number)
@@ -164,7 +176,7 @@ class Failover:
                 async with asyncio.timeout(timeout_s):
                     await self._follow_repository(name)
             except TimeoutError:
-                failures.append(f"The changes in repository `{name}` need more time: raise --wait.")
+                failures.append(f"Applying the changes from repository `{name}` timed out; raise --wait.")
             except QuiesceError as error:
                 failures.append(f"Repository `{name}`: {error.message()}")
         return failures
@@ -174,28 +186,30 @@ class Failover:
         end_position = self.archive_ends[name].position
         if ChangePosition.from_message(replication.cursor.position) >= end_position:
             return
-        # This names the cause if the next file is missing.
+        # If the next file is missing, this raises an error that explains why.
         await self._call_repository(name, partial(read_source_end, replication=replication))
         await self.supervisor.follow_archive(name, until=end_position)
 
     async def claim_succession(self) -> None:
-        """Win the race against other standbys that are promoted at the same time. Raises StandbyObsolete."""
+        """Claim the succession, so that only one standby is promoted. Raises StandbyObsolete if another was first."""
 
         def claim(repository: Repository) -> None:
-            claimant_id = PromotionMarkers(repository, self.replication.source.cluster_id).claim_succession(
-                self._own_id
-            )
+            markers = PromotionMarkers(repository, self.replication.source.cluster_id)
+            claimant_id = markers.claim_succession(self._own_id)
             if claimant_id != self._own_id:
-                raise reasons.standby_obsolete(detail=f"the promotion of cluster {claimant_id} has begun first")
+                raise reasons.standby_obsolete(detail=f"cluster {claimant_id} started its promotion first")
 
         if self.replication.source.staging:
             return
-        # All standbys use the same order, so that two of them do not win in one repository each.
+        # All standbys use the same order, so that two of them cannot each win in a different repository.
         for name in sorted(self.archive_ends):
-            await self._run_check(name, claim, "written, so it cannot prevent the promotion of a second standby")
+            await self._run_check(name, claim, "written to, so it cannot prevent the promotion of a second standby")
 
     async def _run_check(self, name: str, check: Callable[[Repository], None], action: str) -> bool:
-        """Run a check that may raise StandbyObsolete. Return False, with a warning, if the repository fails."""
+        """Run a check that may raise StandbyObsolete. If the repository fails, add a warning and return False.
+
+        `action` completes the warning "Repository X could not be ...".
+        """
         try:
             await self._call_repository(name, check)
         except QuiesceError as error:

@@ -1,6 +1,8 @@
-"""Fencing through the repositories: a promoted standby leaves a signed marker, and the old primary demotes itself.
+"""Fences the old primary after a promotion, so that two clusters do not keep accepting writes.
 
-This cannot stop a primary that reaches none of these repositories, or has no coordinator.
+The promoted standby writes a signed promotion marker to the repositories. The primary polls for markers, and demotes
+itself when it finds a valid one. This cannot stop a primary that has no coordinator, or that cannot reach any of these
+repositories.
 """
 
 from __future__ import annotations
@@ -34,20 +36,20 @@ from quiesce_core.snapshot.manifest import Takeover
 
 log = structlog.get_logger("standby")
 
-_LOOK_INTERVAL_MS = 10_000
-# Requests to a bucket cost money, and a primary without writes has none to lose.
-_IDLE_LOOK_INTERVAL_MS = 600_000
-_LOOK_RETRY = RunRetry(first_ms=_LOOK_INTERVAL_MS, max_ms=_LOOK_INTERVAL_MS)
+_POLL_INTERVAL_MS = 10_000
+# An idle primary polls less often, because bucket requests cost money and it has no writes to lose.
+_IDLE_POLL_INTERVAL_MS = 600_000
+_POLL_RETRY = RunRetry(first_ms=_POLL_INTERVAL_MS, max_ms=_POLL_INTERVAL_MS)
 _ANNOUNCE_RETRY = RunRetry(first_ms=2_000, max_ms=30_000)
 
 
 def _format_statement(primary_id: str, successor_id: str) -> str:
-    # It names the primary, so that a marker cannot be copied to the folder of another cluster.
+    # The signed text includes the primary's id, so that a marker is invalid if copied to another cluster's folder.
     return f"cluster {primary_id} is replaced by cluster {successor_id}"
 
 
 def sign_marker(primary_id: str, successor_id: str, takeover: Takeover | None = None) -> PromotionMarker:
-    """Return the marker of a promotion, signed with the certificate of this process if it has one."""
+    """Build a promotion marker, signed with this process's certificate if it has one."""
     if (certificate := get_process_certificate()) is None:
         return PromotionMarker(successor_id, takeover=takeover)
     statement = _format_statement(primary_id, successor_id)
@@ -70,46 +72,54 @@ def _has_backups(repository: Repository, source: StandbySource) -> bool:
 
 @contextlib.contextmanager
 def _postpone_while_missing() -> Iterator[None]:
-    """The first backup or copy creates a repository. If it should exist already, the status says so."""
+    """Postpone the work until the first backup or copy creates the repository. The status reports a lost one."""
     try:
         yield
     except RepositoryMissing:
         raise WorkPostponed from None
 
 
-class _Look(NamedTuple):
-    """A look that found no marker: the opened markers, the cluster's last change before it, and its time."""
+class _LastPromotionPoll(NamedTuple):
+    """The most recent poll of a repository, if it found no promotion marker."""
 
+    # Kept open for the next poll.
     markers: PromotionMarkers
+    # The cluster's latest change just before the poll.
     last_change: ChangePosition
     time_ms: int
 
 
 class Fencing:
-    """Plans and runs both sides of the fence. Other checks report a repository that is unreachable."""
+    """Writes promotion markers on a new primary, and polls for them on the old one.
+
+    Unreachable repositories are reported by other checks.
+    """
 
     def __init__(self, context: UpkeepContext) -> None:
         self._context = context
         self._admin = context.client.admin
-        # By the name of the repository.
-        self._looks: dict[str, _Look] = {}
-        # The marker that has fenced this cluster, and the names of the repositories that are known to have it.
+        # Keyed by repository name.
+        self._last_polls: dict[str, _LastPromotionPoll] = {}
+        # The marker that fenced this cluster.
         self._obeyed_marker: PromotionMarker | None = None
+        # The names of the repositories that are known to contain that marker.
         self._marked_names: set[str] = set()
 
     def plan(self, policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield the work for each repository, so that one at a lost site delays no other."""
+        """Yield separate work items per repository, so that a repository at a lost site does not delay the others."""
         for name in self._context.repositories.configured:
             key = WorkKey(WorkKind.ANNOUNCE_PROMOTION, name)
             yield WorkItem(key, partial(self.announce_promotion, name), retry=_ANNOUNCE_RETRY)
         policy = find_continuous_policy(policies)
-        for name in policy.repositories if policy and not policy.is_paused_since_restore else ():
+        if policy is None or policy.is_paused_since_restore:
+            return
+        for name in policy.repositories:
             key = WorkKey(WorkKind.FENCE, name)
-            run = partial(self.look_for_promotion, name)
-            yield WorkItem(key, run, period_ms=_LOOK_INTERVAL_MS, retry=_LOOK_RETRY, roles=ARCHIVING_ROLES)
+            run = partial(self.poll_for_promotion, name)
+            yield WorkItem(key, run, period_ms=_POLL_INTERVAL_MS, retry=_POLL_RETRY, roles=ARCHIVING_ROLES)
 
     async def announce_promotion(self, name: str) -> None:
-        """If this cluster was promoted, store its marker beside the old backups, as soon as they are reachable."""
+        """If this cluster was promoted, write its marker to a repository that contains the old primary's backups."""
 
         def put_marker(repository: Repository) -> None:
             if _has_backups(repository, source):
@@ -124,8 +134,14 @@ class Fencing:
             if source.cluster_id and not source.staging:
                 await self._context.get_repository(name).run(put_marker)
 
-    async def look_for_promotion(self, name: str) -> None:
-        """Demote this cluster if a repository has the marker of a promoted standby. Raises PromotionNotTrusted."""
+    async def poll_for_promotion(self, name: str) -> None:
+        """Demote this cluster if the repository contains a validly signed promotion marker.
+
+        If the cluster is already fenced, copy the marker to the repository instead.
+
+        Raises:
+            PromotionNotTrusted: the repository contains markers, but none has a valid signature.
+        """
         with postpone_on_error(), _postpone_while_missing():
             replication = await self._admin.get_replication()
             if replication.successor_id:
@@ -144,12 +160,15 @@ class Fencing:
             raise reasons.promotion_not_trusted(marker=min(promotions), repository=name)
 
     async def _share_marker(self, name: str, successor_id: str) -> None:
-        """Copy the marker to a repository that the successor may not reach, so that restores from it know the end."""
+        """Copy the marker that fenced this cluster to a repository, which the new primary may be unable to reach.
+
+        A restore from that repository needs the marker to determine where this cluster's history ends.
+        """
         own_id = self._context.client.cluster_id or ""
 
         def find_or_put_marker(repository: Repository) -> PromotionMarker | None:
             markers = PromotionMarkers(repository, own_id)
-            # After a restart, this process must first find the marker again.
+            # After a restart, the marker is no longer in memory and must first be found in one of the repositories.
             for marker in markers.read_promotions().values():
                 if marker is not None and marker.successor_id == successor_id:
                     return marker
@@ -159,23 +178,34 @@ class Fencing:
 
         if name in self._marked_names:
             return
-        if (stored := await self._context.get_repository(name).run(find_or_put_marker)) is not None:
+        stored = await self._context.get_repository(name).run(find_or_put_marker)
+        if stored is not None:
             self._obeyed_marker = stored
             self._marked_names.add(name)
 
     async def _read_promotions(self, name: str, *, is_expected: bool) -> dict[str, PromotionMarker | None]:
+        """Return the promotion markers in a repository by object name, with None for a damaged marker.
+
+        To save requests, the read is skipped if a recent poll found nothing and the cluster has had no writes since.
+        `is_expected` forces the read, because a demoted cluster is waiting for a promotion.
+        """
         client = self._context.client
         handle = self._context.get_repository(name)
         now_ms = self._context.clock()
         last_change = ChangePosition.from_message((await fetch_change_log(client)).last)
-        look = self._looks.get(name)
-        is_idle = look and look.last_change == last_change and 0 <= now_ms - look.time_ms < _IDLE_LOOK_INTERVAL_MS
-        if is_idle and not is_expected:
-            return {}
-        # Opening takes several requests. So it is repeated only after an error or a marker.
-        self._looks.pop(name, None)
-        open_markers = partial(PromotionMarkers, cluster_id=client.cluster_id or "")
-        markers = look.markers if look else await handle.run(open_markers)
-        if not (promotions := await handle.run_blocking(markers.read_promotions)):
-            self._looks[name] = _Look(markers, last_change, now_ms)
+        last_poll = self._last_polls.get(name)
+        if last_poll is not None and not is_expected:
+            is_recent = 0 <= now_ms - last_poll.time_ms < _IDLE_POLL_INTERVAL_MS
+            if is_recent and last_poll.last_change == last_change:
+                return {}
+
+        # Opening a repository takes several requests, so reopen it only after an error or after finding a marker.
+        self._last_polls.pop(name, None)
+        if last_poll is not None:
+            markers = last_poll.markers
+        else:
+            markers = await handle.run(partial(PromotionMarkers, cluster_id=client.cluster_id or ""))
+        promotions = await handle.run_blocking(markers.read_promotions)
+        if not promotions:
+            self._last_polls[name] = _LastPromotionPoll(markers, last_change, now_ms)
         return promotions

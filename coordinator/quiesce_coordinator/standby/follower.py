@@ -1,7 +1,8 @@
-"""The archive follower: a child process of a standby's leading coordinator that sends change files to the nodes.
+"""The archive follower, which reads the primary's change files and sends the changes to the standby's nodes.
 
-Like the archiver, it ends at any error. The next one continues after the cursor, which the nodes store together with
-the changes. Each request names the cursor that it expects, so two followers at once do no harm.
+It runs as a child process of the standby's leading coordinator. Like the archiver, it exits on any error. The next
+follower resumes at the cursor: the archive position that the nodes store together with the applied changes. Each
+request includes the cursor that it expects, so two concurrent followers do no harm.
 """
 
 from __future__ import annotations
@@ -33,31 +34,31 @@ from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.containers import compute_digest
 
 Result = TypeVar("Result")
-# Each look for the next file is one request to the bucket.
+# In a bucket, each poll that finds no new file costs a HEAD and a LIST request.
 _POLL_INTERVAL_S = 1.0
-# A request ends with the command that reaches this size. Reads on the standby wait while it is applied.
+# A request is cut after the command that reaches this size, because reads on the standby wait while it is applied.
 _REQUEST_BYTES = MEBIBYTE // 2
 # A node stops applying a request after 8 MiB of stored records. If small link changes of a large vertex filled the
 # request, most of them would go through the Raft log many times before they are applied.
 _VERTEX_BYTES_PER_REQUEST_BYTE = 16
 PART_BYTES = 8 * MEBIBYTE
 _CALL_TIMEOUT_S = 60.0
-# The maximum time for a small request to a directory. Requests to a bucket have their own deadlines.
+# The timeout for a small operation on a directory. Bucket requests have their own timeouts.
 _HANG_S = 120.0
 
 
 class FollowerTask(msgspec.Struct, frozen=True):
-    """The addresses of the nodes, that of the repository with its profile, and what the cluster remembers about it."""
+    """The follower's input: the node addresses, the repository address with its profile, and its protection."""
 
     cluster: list[str]
     repository: str
     protection: Protection
-    # If set, the follower ends at this position, and does not wait for a file that is missing.
+    # If set, the follower exits when it reaches this position, or when the next file is missing.
     until: ChangePosition | None = None
 
 
 class FollowerReport(msgspec.Struct, frozen=True):
-    """A step has succeeded, or the follower still waits for the repository. `outage` says why its requests fail."""
+    """Reports a successful step, or a wait for the repository. `outage` explains why its requests are failing."""
 
     has_succeeded: bool
     outage: str = ""
@@ -69,7 +70,11 @@ FOLLOWER = ChildProgram(
 
 
 async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> None:
-    """The function of the child. It reports each step and each wait, and returns if a request has no effect."""
+    """Apply the primary's change files to the standby, one after another. This is the child process's entry point.
+
+    Every step and every wait is reported to the parent. If `task.until` is set, return at that position or at the end
+    of the archive. Otherwise, keep polling for new files. Also return if a request does not advance the cursor.
+    """
     address = resolve_shared_repository(task.repository)
     location = strip_profile(address)
 
@@ -85,12 +90,15 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
         archive = Archive(repository, replication.source.timeline_id)
         cursor = replication.cursor
         while task.until is None or ChangePosition.from_message(cursor.position) < task.until:
-            if (file := await read(partial(read_next_file, archive, cursor))) is None:
+            file = await read(partial(read_next_file, archive, cursor))
+            if file is None:
                 if task.until is not None:
                     return
                 parent.report(FollowerReport(has_succeeded=True))
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
+
+            # A file may take several requests. The digest in the cursor changes when the last one is applied.
             requests = FileRequests(archive, file)
             previous_digest = cursor.file_digest
             while cursor.file_digest == previous_digest:
@@ -102,35 +110,38 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
 
 
 def read_next_file(archive: Archive, cursor: ArchiveCursor) -> ChangeFile | None:
-    """Return the file that continues after a cursor, or None if it does not exist.
+    """Read the change file that follows the standby's cursor. Return None if it does not exist yet.
 
     Raises:
-        StandbyStopped: the file is a gap, or belongs to another history.
-        DamagedObject, ChangesNotArchived, RepositoryUnusable: it cannot be read.
+        StandbyStopped: the file records a gap, or belongs to a different history.
+        DamagedObject, ChangesNotArchived, RepositoryUnusable: the file cannot be read.
     """
     position = ChangePosition.from_message(cursor.position)
     number = cursor.file_number + 1
     if not cursor.file_digest:
+        # A new standby has not completed any file yet, so find the file by position.
         number = archive.find_files(position.previous(), position).start
     if not archive.has_file(number):
         return None
+
     file = archive.read_file(number)
     span = file.header.span
     if span.gap:
         raise reasons.standby_stopped(detail=f"the archive has a gap after position {span.after}, because {span.gap}")
-    if cursor.file_digest not in ("", file.header.previous) or not span.after <= position <= span.until:
-        raise reasons.standby_stopped(detail=f"change file {number} does not continue the files that it has applied")
+    is_next_in_chain = cursor.file_digest in ("", file.header.previous)
+    if not is_next_in_chain or not span.after <= position <= span.until:
+        raise reasons.standby_stopped(detail=f"change file {number} does not continue from the files already applied")
     return file
 
 
 def _weigh_change(change: Change) -> int:
-    """Return how many bytes of a request a change takes up, including a share of the vertices that it edits."""
+    """Return how much a change counts toward the request size, including a share of the vertices that it edits."""
     vertex_bytes = sum(links.previous_size for columns in change.clusters for links in columns.link_changes)
     return change.ByteSize() + vertex_bytes // _VERTEX_BYTES_PER_REQUEST_BYTE
 
 
 class FileRequests:
-    """Divides a change file into requests. Raises DamagedObject."""
+    """Splits a change file into ApplyChanges requests of a limited size. Raises DamagedObject."""
 
     def __init__(self, archive: Archive, file: ChangeFile) -> None:
         header = file.header
@@ -145,11 +156,16 @@ class FileRequests:
         )
 
     def build_next(self, cursor: ArchiveCursor) -> ApplyChangesRequest:
-        """Return the request with the next whole commands. Raises StandbyOutdated, at which the nodes would stop."""
+        """Build the request for the changes after `cursor`.
+
+        Raises:
+            StandbyOutdated: the changes contain fields that this version does not know, which would stop the nodes.
+        """
         first = bisect_right(self._positions, ChangePosition.from_message(cursor.position))
         end = bisect_left(self._offsets, self._offsets[first] + _REQUEST_BYTES)
         request = ApplyChangesRequest(after=cursor, until=self._end)
         if end < len(self._changes):
+            # All changes of one command share a position, and must stay in the same request.
             end = bisect_right(self._positions, self._positions[end - 1])
             request.until.CopyFrom(cursor)
             request.until.position.CopyFrom(self._changes[end - 1].position)
@@ -161,9 +177,11 @@ class FileRequests:
 
 
 async def send_in_parts(admin: DaemonAdmin, request: ApplyChangesRequest) -> ArchiveCursor:
-    """Send a request that may be too large for one message, and return the cursor of the standby afterwards."""
+    """Send a request, splitting its data across several messages if necessary. Return the standby's new cursor."""
     data = request.data
-    *parts, request.data = (data[start : start + PART_BYTES] for start in range(0, len(data) or 1, PART_BYTES))
+    parts = [data[start : start + PART_BYTES] for start in range(0, len(data), PART_BYTES)]
+    # The request itself carries the last part, and references the earlier parts by digest.
+    request.data = parts.pop() if parts else b""
     for part in parts:
         await admin.apply_changes(ApplyChangesRequest(after=request.after, data=part))
         request.parts.append(compute_digest(part))

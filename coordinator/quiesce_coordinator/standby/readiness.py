@@ -1,6 +1,7 @@
-"""The check before a demotion: writes stop only if a standby can take over soon (cloudnative-pg/cloudnative-pg#11110).
+"""Checks before a demotion that a standby can take over soon (cloudnative-pg/cloudnative-pg#11110).
 
-The check notes the newest write, and waits until a standby has it. The cluster accepts writes meanwhile.
+A demotion stops all writes until a standby is promoted. The check therefore records the position of the latest write,
+and waits until a standby reaches it. The cluster keeps accepting writes in the meantime.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from quiesce_core.repository.archive.archive import Archive
 _POLL_S = 0.5
 _UNDECLARED_WARNING = (
     "No standby is declared with `quiesce standby expect`, so only the repositories were checked. If the standby "
-    "does not run, use `quiesce standby demote --cancel`."
+    "is not running, undo the demotion with `quiesce standby demote --cancel`."
 )
 
 
 class SwitchoverCheck:
-    """One check, in the leading coordinator. `policy` has continuous backup, and `position` is the newest write."""
+    """Waits for a standby to reach `position`. Runs in the leader. `policy` is the continuous backup policy."""
 
     def __init__(
         self, context: UpkeepContext, queue: WorkQueue, policy: BackupPolicy, position: ChangePosition
@@ -49,7 +50,13 @@ class SwitchoverCheck:
         return [_UNDECLARED_WARNING]
 
     async def _wait_for_standbys(self, wait_s: float) -> list[str]:
-        """Wait for all standbys that work. One is enough, and the result names those that must not be promoted."""
+        """Poll the standbys' reports until all healthy standbys are ready. After `wait_s`, one is enough.
+
+        Return a warning for each standby that is not ready and must not be promoted.
+
+        Raises:
+            SwitchoverNotReady: no standby became ready within `wait_s`.
+        """
         deadline_s = time.monotonic() + wait_s
         while True:
             self._queue.request(WorkKind.WATCH_STANDBYS)
@@ -57,39 +64,44 @@ class SwitchoverCheck:
             roster = await self._rosters.load_roster()
             now_ms = self._context.clock()
             standbys = roster.list_current(now_ms)
-            obstacles = {standby: text for standby in standbys if (text := await self._check_standby(standby))}
-            texts = list(obstacles.values())
+
+            obstacles: dict[KnownStandby, str] = {}
+            for standby in standbys:
+                if obstacle := await self._check_standby(standby):
+                    obstacles[standby] = obstacle
+            warnings = list(obstacles.values())
             if len(standbys) < roster.expected:
-                texts.append("An expected standby has never reported.")
+                warnings.append("An expected standby has never reported.")
+
             is_any_ready = len(obstacles) < len(standbys)
             are_others_down = all(standby.is_silent(now_ms) or standby.report.error for standby in obstacles)
             is_overdue = time.monotonic() >= deadline_s
             if is_any_ready and (are_others_down or is_overdue):
-                return texts
+                return warnings
             if is_overdue:
-                raise reasons.switchover_not_ready(detail=" ".join(texts).rstrip("."))
+                raise reasons.switchover_not_ready(detail=" ".join(warnings).rstrip("."))
 
     async def _check_standby(self, standby: KnownStandby) -> str:
         """Return why a standby is not ready, or an empty string."""
         report = standby.report
         name = f"Standby {report.cluster_id}"
         if report.is_promoted:
-            return f"{name} was promoted already."
+            return f"{name} was already promoted."
         if report.error:
             return f"{name} has stopped: {report.error}"
         if failure := await self._check_delivery(standby.repository):
-            return f"{name} gets no changes. {failure}"
-        # An earlier report does not prove that it still runs.
+            return f"{name} is not receiving changes. {failure}"
+        # Only a report written after this check began proves that the standby is still running.
         if not self._began_ms <= standby.written_after_ms <= self._context.clock():
             age = format_age(self._context.clock() - standby.seen_ms)
-            return f"{name} has sent no new report. The last one arrived {age}."
+            return f"{name} has not sent a new report. The last one arrived {age}."
         if report.position < self._position:
             return f"{name} has reached position {report.position} of {self._position}."
         return ""
 
     async def _wait_for_repository(self, name: str, wait_s: float) -> str:
-        """Return an empty string as soon as a repository has the position, or else the last obstacle."""
-        obstacle = f"Repository {name} does not answer."
+        """Wait until a repository reaches the position, and return "". On a timeout, return the reason instead."""
+        obstacle = f"Repository {name} is not responding."
         try:
             async with asyncio.timeout(wait_s):
                 while obstacle := await self._check_repository(name):  # noqa: ASYNC110 - a repository sends no events
@@ -107,11 +119,11 @@ class SwitchoverCheck:
         if failure := await self._check_delivery(name):
             return failure
         if end is None or end.position < self._position:
-            return f"Repository {name} lacks changes up to position {self._position}."
+            return f"Repository {name} has not yet received the changes up to position {self._position}."
         return ""
 
     async def _check_delivery(self, name: str) -> str:
-        """Return why the demotion would not reach a repository. On an idle cluster, positions do not show that."""
+        """Return why new changes cannot reach a repository, or "". On an idle cluster, positions do not reveal this."""
         keys = WorkKey(WorkKind.ARCHIVE), WorkKey(WorkKind.COPY_CHANGES, name, self._policy.spec.name)
         error = (await self._queue.load_results()).get_worst(*keys).error
-        return f"Changes do not reach repository {name}: {error}" if error else ""
+        return f"Changes are not reaching repository {name}: {error}" if error else ""

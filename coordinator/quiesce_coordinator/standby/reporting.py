@@ -1,12 +1,11 @@
-"""How the death of a standby is noticed: it reports to its primary through the repository, and sends a heartbeat.
+"""Standby monitoring. A standby writes progress reports to the repository for its primary, and sends heartbeats.
 
-A standby writes reports only while the primary asks for them. So it works with read-only access, and a cluster without
-a declared standby pays for no requests.
+Reports are written only while the primary requests them. As a result, a standby can work with read-only access, and a
+cluster without a declared standby makes no extra repository requests.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
@@ -32,11 +31,11 @@ _REOPEN_INTERVAL_MS = 600_000
 
 
 class _OpenReports:
-    """Keeps repositories open for some minutes or until an error, because opening takes several requests."""
+    """Keeps repositories open for a few minutes or until an error, because opening one takes several requests."""
 
     def __init__(self, context: UpkeepContext) -> None:
         self._context = context
-        # By the name of the repository, with the time of opening.
+        # The open report store and the time it was opened, by repository name.
         self._opened: dict[str, tuple[StandbyReports, int]] = {}
 
     async def run(self, name: str, primary_id: str, call: Callable[[StandbyReports], Result]) -> Result:
@@ -52,7 +51,7 @@ class _OpenReports:
 
 
 class StandbyReporter:
-    """The standby's side. `send_heartbeat` is None if the setting `standby_heartbeat` is empty."""
+    """Sends a standby's reports and heartbeats. `send_heartbeat` is None if `standby_heartbeat` is not configured."""
 
     def __init__(self, context: UpkeepContext, queue: WorkQueue, send_heartbeat: Callable[[], None] | None) -> None:
         self._context = context
@@ -62,7 +61,7 @@ class StandbyReporter:
         self._was_standby = False
 
     def plan(self, _policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield separate items, so that a write that hangs does not stop the heartbeat."""
+        """Yield separate work items for reports and heartbeats, so that a hung write does not stop the heartbeat."""
         build_item = partial(WorkItem, retry=_RETRY, roles=(CLUSTER_ROLE_STANDBY,))
         yield build_item(WorkKey(WorkKind.REPORT_PROGRESS), self._report_progress, period_ms=REPORT_INTERVAL_MS)
         if self._send_heartbeat is not None:
@@ -73,20 +72,24 @@ class StandbyReporter:
 
     async def _report_progress(self) -> None:
         self._was_standby = True
-        # With a heartbeat, read-only access is intended, even if the primary expects the reports of another standby.
-        with contextlib.suppress(QuiesceError) if self._send_heartbeat else contextlib.nullcontext():
+        try:
             await self._put_report()
+        except QuiesceError:
+            # A standby with a heartbeat may have read-only access on purpose, even if the primary is requesting
+            # reports for the sake of another standby.
+            if not self._send_heartbeat:
+                raise
 
     async def _report_promotion(self) -> None:
         # One attempt is enough, because the promotion marker informs the old primary too.
-        with warn_on_error("the promotion is not reported to the old primary", QuiesceError):
+        with warn_on_error("could not report the promotion to the old primary", QuiesceError):
             await self._put_report()
         self._was_standby = False
 
     async def _put_report(self) -> None:
         replication, report = await self._build_report()
         source = replication.source
-        # A rehearsal cannot take over, so it must not hide the silence of the real standby.
+        # A staging standby cannot take over, so its reports must not hide an outage of the real standby.
         if not source.staging:
             await self._reports.run(source.repository, source.cluster_id, lambda store: store.put_if_requested(report))
 
@@ -100,7 +103,7 @@ class StandbyReporter:
             replication = await self._context.client.admin.get_replication()
             results = await self._queue.load_results()
         result = results.get_worst(WorkKey(WorkKind.FOLLOW), WorkKey(WorkKind.CHECK_SOURCE))
-        # A single failure is retried at once.
+        # Ignore a single failure, because it is retried immediately.
         has_stopped = result.failures > 1 or result.is_waiting
         return replication, StandbyReport(
             cluster_id=self._context.client.cluster_id or "",
@@ -113,13 +116,13 @@ class StandbyReporter:
 
 
 class StandbyWatcher:
-    """The primary's side. It stores the reports in the cluster, so that every coordinator can show them."""
+    """Reads the standbys' reports on the primary, and stores them in the cluster for all coordinators to show."""
 
     def __init__(self, context: UpkeepContext) -> None:
         self._context = context
         self._rosters = StandbyRosterStore(context.client)
         self._reports = _OpenReports(context)
-        # By the name of the repository: when the last successful read began.
+        # When the last successful read began, by repository name.
         self._read_ms: dict[str, int] = {}
         self._withdrawn_names: set[str] = set()
 
@@ -132,7 +135,7 @@ class StandbyWatcher:
             yield WorkItem(key, run, period_ms=REPORT_INTERVAL_MS, retry=_RETRY, roles=ARCHIVING_ROLES)
 
     async def _watch(self, name: str) -> None:
-        # Other checks report a repository that is unreachable, and its standbys become silent.
+        # Other checks report an unreachable repository, and its standbys show up as silent.
         with postpone_on_error():
             roster = await self._rosters.load_roster()
             cluster_id = self._context.client.cluster_id or ""

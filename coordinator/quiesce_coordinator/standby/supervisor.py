@@ -1,7 +1,7 @@
-"""The upkeep of a standby: it runs the archive follower, and checks that a quiet archive is really at its end.
+"""A standby's background work: runs the archive follower, and periodically checks the archive that it follows.
 
-To the follower, a lost file, retention and a replaced primary all look like an idle primary. So without the check, the
-standby would stop silently, as in benbjohnson/litestream#1515.
+The follower cannot tell an idle primary from a lost file, a file deleted by retention, or a replaced primary. Without
+the separate check, the standby would stop silently, as in benbjohnson/litestream#1515.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ _RETRY = RunRetry(first_ms=250, max_ms=8_000)
 _CHECK_INTERVAL_MS = 30_000
 # The follower reports while it waits for the repository, but not while it sends a large command to the nodes.
 _SILENCE_S = 256.0
-# The clocks of a restored cluster may be this far behind the clocks of the primary.
+# A restored cluster's clocks may be this far behind the primary's.
 _CLOCK_MARGIN_MS = 3_600_000
 
 
 def read_source_end(repository: Repository, replication: Replication) -> ArchiveEnd:
-    """Return the end of the archive that a standby follows.
+    """Return the end of the archive that a standby follows, and verify that the standby can continue from its cursor.
 
     Raises:
-        StandbyStopped: the archive does not continue after the cursor.
-        DamagedObject, RepositoryUnusable: the next file is lost, or the end is not known.
+        StandbyStopped: the archive ends before the cursor, differs from what was applied, or was pruned past it.
+        DamagedObject, RepositoryUnusable: the next file is lost, or the end cannot be determined.
     """
     archive = Archive(repository, replication.source.timeline_id)
     cursor = replication.cursor
@@ -49,51 +49,56 @@ def read_source_end(repository: Repository, replication: Replication) -> Archive
     if end is None or end.position < position:
         # A failover may have taken later changes from another repository.
         raise reasons.standby_stopped(
-            detail=f"its repository lacks position {position}. If a failover was interrupted, only repeat "
-            "`quiesce standby promote --force`. Otherwise the archive was deleted or set back"
+            detail=f"its repository does not contain position {position}. If a failover was interrupted, just run "
+            "`quiesce standby promote --force` again. Otherwise, the archive was deleted or rolled back"
         )
     if not cursor.file_digest or end.digest == cursor.file_digest:
+        # The standby has either not completed its first file, or is fully caught up.
         return end
+
     if end.number <= cursor.file_number:
-        raise reasons.standby_stopped(detail=f"change file {end.number} is not the file that it has applied")
+        raise reasons.standby_stopped(detail=f"change file {end.number} differs from the file that the standby applied")
     if get_group(cursor.file_number + 1) < archive.read_first_group():
         raise reasons.standby_stopped(detail=f"retention has deleted the changes after position {position}")
+    # Raises if the next file is missing or damaged.
     archive.read_file_header(cursor.file_number + 1)
     return end
 
 
 def check_not_obsolete(repository: Repository, source: StandbySource, own_id: str, last_alive_ms: int) -> None:
-    """Check that no other cluster has replaced a primary, whose archive ends at the Unix time `last_alive_ms`.
+    """Check that no other cluster has replaced `source`, the primary of the standby `own_id`.
 
-    This is stricter than `LineageRule`, in which only a valid promotion ends a history. That rule must never hide
-    restorable writes, while this check must never allow two primaries, so restores and unconfirmed markers count too.
+    `last_alive_ms` is the Unix time at which the primary's archive ends.
+
+    This is stricter than `LineageRule`, where only a valid promotion ends a history. That rule must never hide
+    restorable writes. This check must never allow two primaries, so it also counts restores and unconfirmed markers.
 
     Raises:
         StandbyObsolete: another standby was promoted, or the primary was restored, salvaged or rolled back.
     """
     for name, marker in PromotionMarkers(repository, source.cluster_id).read_promotions().items():
         if marker is None:
-            raise reasons.standby_obsolete(detail=f"its primary has the promotion marker {name}, which is damaged")
+            raise reasons.standby_obsolete(detail=f"its primary has a damaged promotion marker, {name}")
         if marker.successor_id != own_id:
-            detail = f"cluster {marker.successor_id} was promoted in the place of its primary"
+            detail = f"cluster {marker.successor_id} was promoted to replace its primary"
             raise reasons.standby_obsolete(detail=detail)
-    # The primary reports damaged manifests.
+
+    # Skip damaged manifests, because the primary reports them.
     for manifest in repository.iter_manifests_newest_first(on_damage=lambda _: None):
         is_descendant = Lineage.from_manifest(manifest).descends_from(source.cluster_id)
-        # After a trial restore, the archive goes on.
+        # If the primary kept archiving after the descendant's snapshot, the descendant was only a test restore.
         is_restored = is_descendant and manifest.log_position.time_ms > last_alive_ms
         if is_restored or source.timeline_id in manifest.earlier_timelines:
             detail = f"its primary was restored, salvaged or rolled back, as snapshot {manifest.snapshot_id} shows"
             raise reasons.standby_obsolete(detail=detail)
-        if (
-            manifest.cluster_id == source.cluster_id
-            and manifest.log_position.time_ms < last_alive_ms - _CLOCK_MARGIN_MS
-        ):
+        is_too_old = manifest.log_position.time_ms < last_alive_ms - _CLOCK_MARGIN_MS
+        if manifest.cluster_id == source.cluster_id and is_too_old:
+            # The remaining snapshots are even older, so they cannot come from a replacement.
             return
 
 
 class StandbySupervisor:
-    """Plans and runs the work of a standby. `cluster` has the addresses of its nodes."""
+    """Plans and runs a standby's background work. `cluster` lists the addresses of the standby's nodes."""
 
     def __init__(self, context: UpkeepContext, queue: WorkQueue, cluster: Sequence[str]) -> None:
         self._context = context
@@ -101,7 +106,7 @@ class StandbySupervisor:
         self._cluster = list(cluster)
 
     def plan(self, _policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield the follower and the check."""
+        """Yield the work items for the archive follower and the periodic archive check."""
         roles = (CLUSTER_ROLE_STANDBY,)
         yield WorkItem(_FOLLOW_KEY, self._run_follower, retry=_RETRY, is_endless=True, roles=roles)
         yield WorkItem(CHECK_SOURCE_KEY, self.check_source, period_ms=_CHECK_INTERVAL_MS, retry=_RETRY, roles=roles)
@@ -111,6 +116,7 @@ class StandbySupervisor:
             source = (await self._context.client.admin.get_replication()).source
             await self._context.repositories.known.load()
         await self.follow_archive(source.repository, on_report=self._record_report)
+        # A clean exit is neither a success nor a failure. The queue starts a new follower.
         raise WorkPostponed
 
     def _record_report(self, report: FollowerReport) -> None:
@@ -125,7 +131,7 @@ class StandbySupervisor:
         until: ChangePosition | None = None,
         on_report: Callable[[FollowerReport], None] = lambda _: None,
     ) -> None:
-        """Run an archive follower for a repository. Raises FollowerFailed, and the errors of `read_next_file`."""
+        """Run an archive follower on a repository. Raises FollowerFailed, or any error from `read_next_file`."""
         repository = self._context.get_repository(name)
         task = FollowerTask(self._cluster, repository.address_with_profile, repository.expected_protection, until)
         try:
@@ -136,7 +142,12 @@ class StandbySupervisor:
             raise reasons.follower_failed(detail=failure) from failure
 
     async def check_source(self) -> None:
-        """Raise PromotionUnfinished, or the errors of `check_not_obsolete` and `read_source_end`."""
+        """Check that the standby can keep following its archive, and that its primary was not replaced.
+
+        Raises:
+            PromotionUnfinished: this standby wrote its promotion marker, but the promotion was interrupted.
+            QuiesceError: see `check_not_obsolete` and `read_source_end`.
+        """
         with postpone_on_error():
             replication = await self._context.client.admin.get_replication()
             last_result = (await self._queue.load_results()).get_worst(CHECK_SOURCE_KEY)

@@ -1,6 +1,9 @@
-"""The gRPC service `Standby`: demotion, its cancellation, and promotion.
+"""The `Standby` gRPC service: demotes a primary, cancels a demotion, and promotes a standby.
 
-No call keeps state in this process. Each one reads the role, writes at most a marker, and changes the role last. So it
+In a planned switchover, the demotion returns a token, which is its position in the log. The standby is promoted once
+it reaches that position. A failover (`force`) promotes the standby without the primary's help.
+
+No call keeps state in this process. Each one reads the role, writes at most a marker, and changes the role last, so it
 can be repeated after a crash at any step. See docs/decisions/0180.
 """
 
@@ -53,14 +56,14 @@ from quiesce_core.snapshot.lineage import build_takeover
 
 STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
 _CATCH_UP_POLL_S = 0.2
-# For a repository that the operator has given up.
+# The timeout for a best-effort call to a repository that may be lost.
 _OPTIONAL_CALL_S = 5.0
 _DEMOTION_WAIT_MS = 60_000
 _MAX_WARNINGS = 50
 
 
 class StandbyService(StandbyServicer):
-    """Implements `Standby` of standby.proto. `queue` has the errors of the archive follower.
+    """Implements the `Standby` service in standby.proto. `queue` provides the archive follower's errors.
 
     `check_no_other_leader` raises CoordinatorNotLeader, which forwards the call to the coordinator that runs the queue.
     """
@@ -90,13 +93,13 @@ class StandbyService(StandbyServicer):
         hit_failpoint("standby.role.before")
         replication = await self._admin.change_role(request)
         hit_failpoint("standby.role.after")
-        # The role decides which upkeep runs.
+        # Wake the work queue, because the role determines which work runs.
         self._policies.changed.set()
         return replication
 
     async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> None:
-        """Make a call, and only log a warning if it fails or hangs."""
-        with warn_on_error("a change of the role continues without a repository", QuiesceError):
+        """Run a best-effort call on a repository. If it fails or hangs, only log a warning."""
+        with warn_on_error("skipping a repository during the role change", QuiesceError):
             async with limit_repository_wait(name, _OPTIONAL_CALL_S):
                 await self._repositories.get(name).run(call)
 
@@ -107,14 +110,14 @@ class StandbyService(StandbyServicer):
         if request.count > MAX_STANDBYS:
             raise InvalidRequest(detail=f"a cluster can expect at most {MAX_STANDBYS} standbys, not {request.count}")
         if request.count and find_continuous_policy(await self._policies.load_policies()) is None:
-            raise InvalidRequest(detail="a standby needs continuous backup. Give a policy `--continuous` first")
+            raise InvalidRequest(detail="a standby needs continuous backup. Enable `--continuous` on a policy first")
         rosters = StandbyRosterStore(self._client)
         await rosters.update_roster(lambda roster: roster.with_expected(request.count, self._clock()))
         self._queue.request(WorkKind.WATCH_STANDBYS)
         return ExpectStandbysResponse()
 
     async def Demote(self, request: DemoteRequest, context: Context) -> DemoteResponse:
-        """Check the lag, and stop the writes. The archiver and the copies bring the demotion to the standby."""
+        """Check the standby's lag, then stop accepting writes. The demotion reaches the standby through the archive."""
         warnings: list[str] = []
         if (await self._admin.get_replication()).role == changes_pb2.CLUSTER_ROLE_PRIMARY:
             warnings = await self._prepare_demotion(request)
@@ -127,10 +130,13 @@ class StandbyService(StandbyServicer):
         """Wait until a standby could take over, and return warnings."""
         policy = find_continuous_policy(await self._policies.load_policies())
         if policy is None or policy.paused:
-            detail = "continuous backup is off or paused, so no standby would get the last writes. Turn it on"
+            detail = (
+                "continuous backup is off or paused, so a standby would not receive the latest writes. "
+                "Enable or resume it first"
+            )
             raise reasons.role_change_refused(detail=detail)
         if request.force:
-            return ["The lag of the standby was not checked."]
+            return ["The standby's lag was not checked."]
         self._check_no_other_leader()
         position = ChangePosition.from_message((await fetch_change_log(self._client)).last)
         self._copier.expedite(position)
@@ -138,58 +144,73 @@ class StandbyService(StandbyServicer):
         return await check.wait_until_ready((request.wait_ms or _DEMOTION_WAIT_MS) / 1000)
 
     async def CancelDemotion(self, request: CancelDemotionRequest, context: Context) -> Replication:
-        """Make the token invalid in each repository that a standby may follow, and then accept writes."""
+        """Invalidate the demotion token in every repository that a standby may follow, then accept writes again.
+
+        With `force`, existing promotion markers are removed too, and repository errors are ignored.
+        """
         replication = await self._admin.get_replication()
         policy = find_continuous_policy(await self._policies.load_policies())
         cancel = partial(self._cancel_token, replication, force=request.force)
         if request.force:
-            # A marker that stays would end the history of this cluster in that repository.
+            # Try every repository, because a leftover marker would end this cluster's history there.
             names = self._repositories.configured
             await asyncio.gather(*(self._try_repository(name, cancel) for name in names))
         elif replication.role == CLUSTER_ROLE_DEMOTED:
             if replication.successor_id:
                 raise reasons.standby_was_promoted(cluster_id=replication.successor_id)
             if policy is None:
-                detail = "no policy has continuous backup, so the standby's repository is unknown. Create it again"
+                detail = (
+                    "no policy has continuous backup, so the standby's repository is unknown. Recreate the policy first"
+                )
                 raise reasons.role_change_refused(detail=detail)
             for name in policy.repositories:
                 await self._repositories.get(name).run(cancel)
         return await self._change_role(ChangeRoleRequest(cancel_demotion=replication))
 
     def _cancel_token(self, replication: Replication, repository: Repository, *, force: bool) -> None:
+        """Write an empty marker under the name that a promotion would use. Raise if a standby was promoted first."""
         markers = PromotionMarkers(repository, self._client.cluster_id or "")
         if force:
             markers.remove_promotions()
         if replication.role == CLUSTER_ROLE_DEMOTED:
             decision = markers.put(PromotionMarker(), ChangePosition.from_message(replication.demoted_at))
-            # A forced promotion has its marker under another name.
+            # A forced promotion stores its marker under a different name.
             if successor_id := decision.successor_id or min(markers.list_successors(), default=""):
                 raise reasons.standby_was_promoted(cluster_id=successor_id)
 
     # --- on the standby
 
     async def Promote(self, request: PromoteRequest, context: Context) -> PromoteResponse:
-        """Catch up, write the marker, and accept writes."""
+        """Promote this standby to primary, and return warnings about work that the promotion interrupted.
+
+        With `force`, this is a failover. Otherwise it is a planned switchover, and `after` is the token from the
+        primary's demotion. Repeating the call after a successful promotion changes nothing.
+        """
         has_failover_options = request.without_catch_up or request.allow_obsolete or request.dry_run
         if not request.force and (not request.HasField("after") or has_failover_options):
-            raise InvalidRequest(detail="a promotion needs `force`, or else `after` without further options")
+            raise InvalidRequest(
+                detail="a promotion requires either `after` or `force`, and the failover options require `force`"
+            )
         replication = await self._admin.get_replication()
         if not replication.HasField("source") or replication.role == CLUSTER_ROLE_DEMOTED:
-            raise reasons.role_change_refused(detail="this cluster is no standby. Check the context of the command")
-        if not request.force and request.after.cluster_id != replication.source.cluster_id:
-            detail = f"the token is not of cluster {replication.source.cluster_id}, which this standby follows"
+            detail = "this cluster is not a standby. Check that you are using the right context"
             raise reasons.role_change_refused(detail=detail)
+        if not request.force and request.after.cluster_id != replication.source.cluster_id:
+            detail = f"the token was not issued by this standby's primary, cluster {replication.source.cluster_id}"
+            raise reasons.role_change_refused(detail=detail)
+
         warnings: list[str] = []
         if replication.role == CLUSTER_ROLE_STANDBY and request.force:
             warnings = await self._fail_over(replication, request)
         elif replication.role == CLUSTER_ROLE_STANDBY:
             await self._prepare_switchover(replication, WatchToken.from_message(request.after), request.wait_ms)
             await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion()))
+
         replication = await self._admin.get_replication()
         if not request.dry_run:
             databases = await self._client.raw.list_databases(all=True)
             for database in databases:
-                warnings += _describe_cut_statements(replication, database)
+                warnings += _describe_interrupted_statements(replication, database)
             warnings += _describe_unfinished_work(databases)
         return PromoteResponse(
             replication=replication,
@@ -198,22 +219,28 @@ class StandbyService(StandbyServicer):
         )
 
     async def _fail_over(self, replication: Replication, request: PromoteRequest) -> list[str]:
-        """Promote this standby without the help of its primary, and return the warnings."""
+        """Promote this standby without its primary: catch up, claim the succession, promote, and fence the primary.
+
+        Return the warnings for the operator.
+        """
         failover = self._create_failover(
             replication=replication, allow_obsolete=request.allow_obsolete, wait_s=request.wait_ms / 1000
         )
         await failover.survey_repositories()
         if request.dry_run:
             return failover.warnings
+
         if not request.without_catch_up:
             deadline_s = time.monotonic() + failover.wait_s
             await failover.catch_up(deadline_s)
-            # Only the builds of unique indexes can remain.
-            await self._wait_for_catch_up(ChangePosition(0), round((deadline_s - time.monotonic()) * 1000))
+            # All changes are applied, so this only waits for unique indexes to be built.
+            remaining_ms = round((deadline_s - time.monotonic()) * 1000)
+            await self._wait_for_catch_up(ChangePosition(0), remaining_ms)
+
         await failover.claim_succession()
         promoted = await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion(forced=True)))
         failover.warn_of_unapplied_changes(ChangePosition.from_message(promoted.cursor.position))
-        # The markers come last, so that a promotion that fails never stops the primary.
+        # Write the markers last, so that a failed promotion never stops the primary.
         await asyncio.gather(*(self._announce_promotion(name, failover.warnings) for name in failover.archive_ends))
         return failover.warnings
 
@@ -228,27 +255,46 @@ class StandbyService(StandbyServicer):
             )
 
     async def _prepare_switchover(self, replication: Replication, token: WatchToken, wait_ms: int) -> None:
-        """Wait for the demotion, and win the race against its cancellation and against other standbys."""
+        """Wait until the standby has applied the demotion at `token`, then write the promotion marker.
+
+        A promotion and a cancellation of the demotion both try to create the same marker, and the first one wins.
+        A cancellation's marker has an empty successor id. A staging standby only validates the token.
+
+        Raises:
+            StandbyNotReady: the standby did not catch up within `wait_ms`.
+            RoleChangeRefused: the token is not a demotion, or the demotion was cancelled.
+            StandbyWasPromoted: another standby was first.
+        """
         source = replication.source
         own_id = self._client.cluster_id or ""
 
         def claim_demotion(repository: Repository) -> None:
+            """Register this standby in the repository as the demoted primary's only successor, or raise an error.
+
+            The first marker written for a demotion wins, and `markers.put` returns the winner. An empty successor id
+            means that the demotion was cancelled. A staging standby only rehearses, so it writes no marker.
+            """
             archive = Archive(repository, source.timeline_id)
             number = archive.find_files(token.position.previous(), token.position).start
             if token.position not in archive.read_file_header(number).demotions:
-                detail = f"the primary was not demoted at {token}. Repeat `quiesce standby demote` to get the token"
+                detail = f"the primary was not demoted at {token}. Run `quiesce standby demote` again to get the token"
                 raise reasons.role_change_refused(detail=detail)
             if source.staging:
                 return
+
             markers = PromotionMarkers(repository, source.cluster_id)
             successor_id = min(markers.list_successors() - {own_id}, default="")
-            # Later writes show a cancellation even if its marker is missing.
+            # Writes after the demotion prove that it was cancelled, even if the cancellation marker is missing.
             if not successor_id and not archive.has_data_changes(token.position):
                 marker = sign_marker(source.cluster_id, own_id, takeover)
                 successor_id = markers.put(marker, token.position).successor_id
             if not successor_id:
-                detail = "the demotion was cancelled. Finish `quiesce standby demote --cancel`, and demote again"
+                detail = (
+                    "the demotion was cancelled. Make sure that `quiesce standby demote --cancel` has completed, "
+                    "then demote the primary again"
+                )
                 raise reasons.role_change_refused(detail=detail)
+
             if successor_id == own_id:
                 # Another standby may be in a failover, which writes its marker only at the end.
                 successor_id = markers.claim_succession(own_id)
@@ -267,6 +313,7 @@ class StandbyService(StandbyServicer):
             await asyncio.sleep(_CATCH_UP_POLL_S)
 
     async def _find_obstacle(self, position: ChangePosition) -> str:
+        """Return why the standby is not ready to be promoted at `position`, or an empty string if it is."""
         reached = ChangePosition.from_message((await self._admin.get_replication()).cursor.position)
         if reached < position:
             keys = WorkKey(WorkKind.FOLLOW), WorkKey(WorkKind.CHECK_SOURCE)
@@ -274,28 +321,28 @@ class StandbyService(StandbyServicer):
             return f"it has reached position {reached} of {position}. {error}".rstrip(". ")
         for database in await self._client.raw.list_databases():
             for index in database.indexes:
-                # Until the build ends, a write could store a duplicate that the primary would have refused.
+                # Until the index is built, a write could store a duplicate that the primary would have rejected.
                 if index.HasField("build") and not index.build.on_primary and plan_index(database.id, index).unique:
                     return f"it has not built the unique index `{database.name}/{index.name}` yet"
         return ""
 
 
-def _describe_cut_statements(replication: Replication, database: Database) -> Iterator[str]:
+def _describe_interrupted_statements(replication: Replication, database: Database) -> Iterator[str]:
     for statement in replication.open_statements:
         if statement.database_id != database.id:
             continue
         statement_id = format_statement_id(statement.statement_id)
         yield (
-            f"Statement {statement_id} in database `{database.name}` was cut in the middle, so only some of its "
-            f"records are changed. To revert them, resume the policies, and run `quiesce undo {statement_id}`."
+            f"Statement {statement_id} in database `{database.name}` was interrupted and is only partially applied. "
+            f"To revert it, resume the policies and run `quiesce undo {statement_id}`."
         )
 
 
 def _describe_unfinished_work(databases: Sequence[Database]) -> Iterator[str]:
     for database in databases:
         if database.state == DATABASE_STATE_IMPORTING or any(cluster.importing for cluster in database.clusters):
-            yield f"An import or a recovery into database `{database.name}` had not ended. Repeat it."
+            yield f"An import or recovery into database `{database.name}` did not finish. Run it again."
         for index in database.indexes:
             if index.HasField("build"):
-                state = "has failed. Create the index again" if index.build.failure else "continues"
+                state = "failed. Create the index again" if index.build.failure else "is still in progress"
                 yield f"The build of index `{database.name}/{index.name}` {state}."

@@ -1,8 +1,8 @@
-"""What the leading coordinator does by itself: scheduled jobs, the archive, copies, retention and checks.
+"""Upkeep, the leading coordinator's background work: scheduled jobs, archiving, copies, retention and checks.
 
-`scheduler.py` starts the backups and drills of policies. Everything else is an item of the work queue in `queue.py`:
-read the `plan` methods of `supervisor.py`, `copier.py`, `pruner.py` and `repository_monitor.py`.
+`scheduler.py` starts the policies' backups and drills. Everything else runs as an item in the work queue, `queue.py`.
+To see those items, read the `plan` methods in `supervisor.py`, `copier.py`, `pruner.py` and `repository_monitor.py`.
 
-No position is reported to the cluster before its change file is durable and locked. The daemon itself never reads a
-change: `archiver.py` does, in a child process.
+A position is never reported to the cluster as archived until its change file is durable and locked. Changes are read
+by `archiver.py` in a child process, never by the daemon itself.
 """

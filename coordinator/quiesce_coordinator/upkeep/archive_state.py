@@ -1,4 +1,4 @@
-"""What the coordinator and its archiver tell each other, and what the cluster stores about the archive.
+"""The messages between the coordinator and its archiver process, and the archive state stored in the cluster.
 
 All times are Unix milliseconds.
 """
@@ -17,18 +17,18 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 
 class ArchiverTask(msgspec.Struct, frozen=True):
-    """The input of the archiver.
+    """The archiver's input.
 
     Args:
-        cluster: the addresses of the nodes.
-        cluster_id: only the changes of this cluster are archived.
-        repository: its address, with the profile.
-        protection: what the cluster remembers about the repository.
+        cluster: the node addresses.
+        cluster_id: only this cluster's changes are archived.
+        repository: the repository address, including the profile.
+        protection: the id, encryption and object lock that the repository must have.
         change_log: an encoded `ChangeLogStatus`.
-        stall_s: the maximum time for a small request to a directory. Requests to a bucket have their own deadlines.
-        last_end: the last file that an archiver has reported in this repository.
-        timeline_id: the archive to write.
-        are_nodes_behind: the clocks of the nodes are behind that of this machine.
+        stall_s: the timeout for a small operation on a directory. Bucket requests have their own timeouts.
+        last_end: the last file that any archiver reported for this repository.
+        timeline_id: the timeline whose archive is written.
+        are_nodes_behind: whether the node clocks are behind this machine's clock.
     """
 
     cluster: list[str]
@@ -43,11 +43,11 @@ class ArchiverTask(msgspec.Struct, frozen=True):
 
 
 class ArchiveProgress(msgspec.Struct, frozen=True):
-    """How far an archive is.
+    """How far archiving has progressed.
 
     Args:
-        end: its last file.
-        complete_ms: it has all changes up to this time. This advances without a file while the cluster is idle.
+        end: the last file in the archive.
+        complete_ms: all changes up to this time are archived. On an idle cluster, this advances without a new file.
     """
 
     end: ArchiveEnd
@@ -55,13 +55,13 @@ class ArchiveProgress(msgspec.Struct, frozen=True):
 
 
 class ArchiverReport(msgspec.Struct, frozen=True):
-    """What the archiver reports.
+    """A progress report from the archiver to the coordinator.
 
     Args:
-        progress: None until it has written a file.
-        files: the headers of the files that it has written since the last report.
-        error: why summaries fail. That does not end the archiver.
-        outage: why its requests to the repository keep failing, while they are still repeated.
+        progress: None until the archiver has written a file.
+        files: the headers of the files written since the last report.
+        error: why writing group summaries is failing. This does not stop the archiver.
+        outage: why repository requests are failing, while they are still being retried.
     """
 
     progress: ArchiveProgress | None = None
@@ -76,14 +76,14 @@ ARCHIVER = ChildProgram(
 
 
 class ArchiveState(msgspec.Struct, frozen=True):
-    """The document that exists while the coordinators keep the change log on. Each coordinator reports from it.
+    """The archive's document, which all coordinators report from. It exists while they keep the change log enabled.
 
     Args:
-        cluster_id: a salvage keeps the document, but begins another archive.
-        location: the address of the repository.
-        since_ms: since when a policy asks for this archive.
+        cluster_id: detects a salvaged cluster, which inherits the document but starts a new archive.
+        location: the repository address.
+        since_ms: when continuous backup was enabled for this archive.
         progress: None until the first file is written.
-        timeline_id: another timeline begins another archive, too.
+        timeline_id: a new timeline also starts a new archive.
     """
 
     cluster_id: str
@@ -93,12 +93,12 @@ class ArchiveState(msgspec.Struct, frozen=True):
     timeline_id: str = ""
 
     def compute_delay_ms(self, now_ms: int) -> int:
-        """Return the time since the archive was last known to have all changes."""
+        """Return the time since the archive was last known to be up to date."""
         return max(now_ms - (self.progress.complete_ms if self.progress else self.since_ms), 0)
 
 
 class ArchiveStateStore(ConfirmedDocumentStore[ArchiveState]):
-    """Reads and writes the one document about the archive."""
+    """Reads and writes the single ArchiveState document."""
 
     def __init__(self, client: DaemonClient) -> None:
         super().__init__(client, define_json_class("Archive", ArchiveState, get_key=lambda _: "state"))

@@ -1,13 +1,13 @@
-"""The archiver: a child process of the leading coordinator that watches the change log, and writes change files.
+"""The archiver, which implements continuous backup: it watches the cluster's change log and writes change files.
 
-It gets an `ArchiverTask`, and sends an `ArchiverReport` after each file. Any error ends it. The coordinator then starts
-another one, which continues after the last file in the repository. So there is only one way to recover, whether an
-upload has failed, a process has died or another archiver was faster.
+It runs as a child process of the leading coordinator, receives an `ArchiverTask`, and sends an `ArchiverReport` after
+each file. It exits on any error. The coordinator then starts a new archiver, which resumes after the last file in the
+repository. This single recovery path covers failed uploads, crashes and races with another archiver.
 
-It gets only changes that a majority of the replicas has confirmed: see `DaemonAdmin.watch_all`.
+The archiver only receives changes that a majority of the replicas has confirmed; see `DaemonAdmin.watch_all`.
 
-It keeps the priority of the coordinator, because it must keep up with the writes. In the daemon, its work would delay
-the renewal of leases, and a hanging upload could not be stopped. See docs/decisions/0120.
+It is a separate process because its work would delay the daemon's lease renewals, and because a hung upload could not
+be stopped in the daemon. Its priority is not lowered, because it must keep up with writes. See docs/decisions/0120.
 """
 
 from __future__ import annotations
@@ -42,24 +42,25 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
 REPORT_INTERVAL_S = 5.0
-# The minimum time between two files that are not full. Requests cost money.
+# The minimum interval between files that are not full, because requests cost money.
 FLUSH_INTERVAL_S = 2.0
-# Without changes, an empty file says that time has passed. The first one comes soon after the last change.
+# While the cluster is idle, empty files record that time has passed. These are the pauses before the first, the
+# second and all later empty files.
 IDLE_PAUSES_S = (5.0, 55.0, IDLE_FILE_INTERVAL_S)
 _SUMMARY_RETRY_S = 30.0
-# The recovery window grows only by whole files, and an interruption loses the file in flight. So on a slow link, a file
-# gets only as many changes as can be uploaded in about this time.
+# The recovery window grows one file at a time, and an interruption loses the file in flight. On a slow link, files
+# are therefore sized so that an upload takes about this long.
 _FILE_UPLOAD_S = 10.0
 _MIN_FILE_BYTES = 256 << 10
-# The size of a file for a bucket, until an upload has shown the speed of the link.
+# The initial file size for a bucket, until an upload has measured the bandwidth.
 _FIRST_FILE_BYTES = 1 << 20
-# The cluster may elect a new leader meanwhile.
+# Long enough for the cluster to elect a new leader.
 _CALL_TIMEOUT_S = 30.0
 
 
 @dataclass(slots=True)
 class _Batch:
-    """All changes after the last file, up to `until`. No later change has a time before `time_ms`."""
+    """The changes for the next file, up to position `until`. No later change has a timestamp before `time_ms`."""
 
     until: ChangePosition
     time_ms: int
@@ -69,18 +70,20 @@ class _Batch:
 
     @property
     def complete_ms(self) -> int:
-        """Up to when the batch has all changes. After wrong clocks, `time_ms` alone would hide any delay."""
+        """The time up to which the batch is complete. After a clock error, `time_ms` is ahead and would hide lag."""
         return min(self.time_ms, self.received_ms)
 
     def add_response(self, response: WatchResponse) -> None:
         self.changes += response.changes
-        self.size_bytes += response.ByteSize() if response.changes else 0
-        self.until, self.time_ms = _get_position(response), max(self.time_ms, response.time_ms)
+        if response.changes:
+            self.size_bytes += response.ByteSize()
+        self.until = _get_position(response)
+        self.time_ms = max(self.time_ms, response.time_ms)
         self.received_ms = clock_ms()
 
 
 class Archiver:
-    """Archives the changes of one cluster in one repository. `report` must not block for long."""
+    """Archives one cluster's changes to one repository. `report` must not block for long."""
 
     def __init__(self, task: ArchiverTask, client: DaemonClient, report: Callable[[ArchiverReport], None]) -> None:
         self._task = task
@@ -92,9 +95,10 @@ class Archiver:
         self._change_log = ChangeLogStatus.FromString(task.change_log)
         self._enabled_at = ChangePosition.from_message(self._change_log.enabled_at)
         self._batch = _Batch(self._enabled_at, 0)
-        # The last file of this process, and the time up to which the archive is complete.
-        self._written: tuple[ArchiveEnd, int] | None = None
-        self._is_writing = self._is_watch_over = False
+        # None until this process has written a file.
+        self._progress: ArchiveProgress | None = None
+        self._is_writing = False
+        self._is_watch_over = False
         self._summary_error = ""
         self._unreported_files: list[ChangeFileHeader] = []
         self._may_be_due = asyncio.Event()
@@ -102,7 +106,7 @@ class Archiver:
         self._has_full_group = asyncio.Event()
 
     async def run(self) -> None:
-        """Archive until the node that sends the changes fails. Raises QuiesceError."""
+        """Archive changes until the node that streams them goes away. Raises QuiesceError."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 reports = tasks.create_task(self._report_regularly())
@@ -130,18 +134,25 @@ class Archiver:
         archive.on_stored = self._unreported_files.append
         return archive
 
-    # --- where to continue
+    # --- where to resume
 
     def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse, None]:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
     def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncIterator[WatchResponse]:
-        """Return the changes to write. The hashes of users leave the nodes only for an encrypted repository."""
+        """Stream the changes to archive. Credential hashes are requested only if the repository is encrypted."""
         token = WatchToken(self._task.cluster_id, after)
         return self._client.admin.watch_all(token, with_secrets=archive.repository.encrypted is not None)
 
     async def _resume(self, archive: Archive) -> tuple[ArchiveEnd, AsyncIterator[WatchResponse]]:
-        """Return the end of the archive, and the changes after it. Begin the archive, or record a gap, if necessary."""
+        """Determine where to resume, and return the end of the archive and a stream of the changes after it.
+
+        If the change log still contains everything after the last file, archiving simply continues. Otherwise, this
+        first writes a file that starts a new archive, or that records a gap in the existing one.
+
+        Raises:
+            ArchiveDiverged: the archived changes do not match the cluster's.
+        """
         end = await self._call_repository(lambda: self._find_end(archive))
         complete_after = ChangePosition.from_message(self._change_log.complete_after)
         if end is not None and end.position >= complete_after:
@@ -150,7 +161,9 @@ class Archiver:
                 raise ArchiveDiverged(repository=self._location)
             self._batch = _Batch(end.position, end.time_ms)
             return end, self._watch_for_archive(archive, end.position)
-        # A full change log loses its oldest changes all the time. They have no snapshot, so no restore needs them.
+
+        # A full change log keeps dropping its oldest changes, so start at its end. No snapshot exists to apply the
+        # skipped changes to, so no restore could use them.
         is_trimmed = complete_after > self._enabled_at
         start = await fetch_log_end(self._client, self._task.cluster_id) if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)
@@ -163,14 +176,21 @@ class Archiver:
             end = await self._call_repository(lambda: archive.append_gap(previous, start, start_ms, reason))
             hit_failpoint("archive.gap.after")
         self._batch = _Batch(start, start_ms)
-        self._written = end, self._batch.complete_ms
+        self._progress = ArchiveProgress(end, self._batch.complete_ms)
         return end, self._watch_for_archive(archive, start)
 
     def _find_end(self, archive: Archive) -> ArchiveEnd | None:
-        """Return where to continue, even if files are lost with their end marker. A copy may still have those files."""
-        last = self._task.last_end
-        reported = last if last and get_group(last.number) >= archive.read_first_group() else None
-        return max(filter(None, (reported, archive.read_end())), key=lambda end: end.number, default=None)
+        """Return the later of the end found in the repository and the last end that an archiver reported.
+
+        The reported end matters if files were lost together with their end marker, because a copy may still have them.
+        """
+        ends: list[ArchiveEnd] = []
+        reported = self._task.last_end
+        if reported and get_group(reported.number) >= archive.read_first_group():
+            ends.append(reported)
+        if stored := archive.read_end():
+            ends.append(stored)
+        return max(ends, key=lambda end: end.number, default=None)
 
     def _explain_gap(self, end: ChangePosition) -> str:
         if end < self._enabled_at:
@@ -180,7 +200,7 @@ class Archiver:
         return "the change log reached its limit before its changes were archived"
 
     async def _fetch_time_after(self, position: ChangePosition) -> int:
-        """Return a time between those of a position and of the next change."""
+        """Return a timestamp between `position` and the next change."""
         async with contextlib.aclosing(self._watch(position)) as responses:
             async for response in responses:
                 if response.changes or response.time_ms:
@@ -190,7 +210,7 @@ class Archiver:
     # --- changes
 
     async def _receive_changes(self, responses: AsyncIterator[WatchResponse]) -> None:
-        """Fill the next batch while the last one is uploaded. If it is full, the changes wait in the change log."""
+        """Fill the next batch during the current upload. Once it is full, further changes wait in the change log."""
         async for response in responses:
             self._batch.add_response(response)
             self._may_be_due.set()
@@ -201,11 +221,13 @@ class Archiver:
         self._may_be_due.set()
 
     async def _write_files(self, archive: Archive, end: ArchiveEnd) -> None:
-        # The first file comes at once, also without changes. It fences the archiver of an earlier coordinator.
+        """Write each batch as a change file when it is due, until the change stream ends."""
+        # Write the first file immediately, even if it is empty, to fence the previous coordinator's archiver.
         last_file_s = -math.inf
         idle_files = 0
         while True:
-            await self._wait_until_due(end, last_file_s, IDLE_PAUSES_S[min(idle_files, len(IDLE_PAUSES_S) - 1)])
+            idle_pause_s = IDLE_PAUSES_S[min(idle_files, len(IDLE_PAUSES_S) - 1)]
+            await self._wait_until_due(end, last_file_s, idle_pause_s)
             if self._is_watch_over and not self._batch.changes:
                 return
             batch = self._batch
@@ -214,13 +236,16 @@ class Archiver:
             last_file_s = time.monotonic()
             idle_files = 0 if batch.changes else idle_files + 1
             end = await self._write_batch(archive, end, batch)
+            # Free the memory before waiting for the next batch.
             del batch
 
     async def _wait_until_due(self, end: ArchiveEnd, last_file_s: float, idle_pause_s: float) -> None:
-        while (batch := self._batch).size_bytes < self._file_bytes and not self._is_watch_over:
+        """Wait until the batch is full, the stream ends, or the log has advanced and the flush interval is over."""
+        while self._batch.size_bytes < self._file_bytes and not self._is_watch_over:
             self._may_be_due.clear()
-            wait_s = last_file_s + (FLUSH_INTERVAL_S if batch.changes else idle_pause_s) - time.monotonic()
-            has_advanced = batch.until > end.position
+            pause_s = FLUSH_INTERVAL_S if self._batch.changes else idle_pause_s
+            wait_s = last_file_s + pause_s - time.monotonic()
+            has_advanced = self._batch.until > end.position
             if has_advanced and wait_s <= 0:
                 return
             with contextlib.suppress(TimeoutError):
@@ -228,10 +253,12 @@ class Archiver:
                     await self._may_be_due.wait()
 
     async def _write_batch(self, archive: Archive, end: ArchiveEnd, batch: _Batch) -> ArchiveEnd:
+        """Append a batch to the archive after `end`, report the progress to the coordinator, and return the new end."""
+
         def append_changes() -> ArchiveEnd:
-            # After a wipe or a lost mount, the upload would succeed, but no restore could use it.
-            # The next archiver opens the repository again, and continues after a file that is lost.
-            if self._written is not None and not archive.has_file(end.number):
+            # If the repository was wiped or unmounted, the upload would succeed but no restore could use it. Fail
+            # instead. The next archiver reopens the repository, and continues after the lost file.
+            if self._progress is not None and not archive.has_file(end.number):
                 raise archive.repository.build_damage_error(archive.format_name(end.number), "it is missing")
             hit_failpoint("archive.append.before")
             return archive.append(end, batch.changes, batch.until, batch.time_ms)
@@ -242,30 +269,32 @@ class Archiver:
         self._adapt_file_size(batch.size_bytes, time.monotonic() - started_s)
         hit_failpoint("archive.append.after")
         if get_group(new_end.number) != get_group(end.number):
+            # Change files are grouped by number. Wake the task that writes a summary of each completed group.
             self._has_full_group.set()
         self._is_writing = False
-        event_log.debug("a change file is written", number=new_end.number, changes=len(batch.changes))
-        # The cluster may come back with another log, so it must not get a position from after its failure.
+        event_log.debug("change file written", number=new_end.number, changes=len(batch.changes))
+
+        # Do not report a position once the stream has ended, because the cluster may come back with a different log.
         if not self._is_watch_over:
-            self._written = new_end, batch.complete_ms
+            self._progress = ArchiveProgress(new_end, batch.complete_ms)
         self._send_report()
         return new_end
 
     def _adapt_file_size(self, written_bytes: int, elapsed_s: float) -> None:
-        """Choose the size of the next files from the time that a batch has taken."""
-        # A small batch that was quick shows only the latency of the link.
+        """Adjust the target file size to the bandwidth measured by the last upload."""
+        # A small, fast upload measures only the latency, not the bandwidth.
         if written_bytes < self._file_bytes and elapsed_s <= _FILE_UPLOAD_S:
             return
         possible_bytes = int(written_bytes * _FILE_UPLOAD_S / max(elapsed_s, 0.001))
         file_bytes = min(max(possible_bytes, _MIN_FILE_BYTES), FILE_BYTES)
         if file_bytes != self._file_bytes:
-            event_log.debug("the size of change files is adapted", bytes=file_bytes, upload_s=round(elapsed_s, 1))
+            event_log.debug("change file size adjusted", bytes=file_bytes, upload_s=round(elapsed_s, 1))
             self._file_bytes = file_bytes
 
     # --- summaries and reports
 
     async def _write_summaries(self, archive: Archive) -> NoReturn:
-        """Give each full group its summary. A failure is reported, and does not stop the change files."""
+        """Write a summary for each full group of change files. Failures are reported, but do not stop archiving."""
         while True:
             self._has_full_group.clear()
             try:
@@ -281,17 +310,18 @@ class Archiver:
 
     async def _report_regularly(self) -> NoReturn:
         while True:
-            if self._written is not None and not self._is_writing and not self._batch.changes:
-                self._written = self._written[0], self._batch.complete_ms
+            if self._progress is not None and not self._is_writing and not self._batch.changes:
+                # Nothing is waiting to be archived, so the archive is up to date without a new file.
+                self._progress = ArchiveProgress(self._progress.end, self._batch.complete_ms)
             self._send_report()
             await asyncio.sleep(REPORT_INTERVAL_S)
 
     def _send_report(self) -> None:
-        progress = ArchiveProgress(*self._written) if self._written else None
         files = self._unreported_files[:]
-        # Another thread may append a header meanwhile.
+        # Do not use clear(), because another thread may have appended a header in the meantime.
         del self._unreported_files[: len(files)]
-        self._report(ArchiverReport(progress, files, self._summary_error, describe_outage(self._location)))
+        outage = describe_outage(self._location)
+        self._report(ArchiverReport(self._progress, files, error=self._summary_error, outage=outage))
 
 
 def _get_position(response: WatchResponse) -> ChangePosition:
@@ -299,13 +329,13 @@ def _get_position(response: WatchResponse) -> ChangePosition:
 
 
 def _describe_failure(error: Exception) -> str:
-    """Return the cause for the status. For a bug, it has the source line."""
+    """Return the error message for the status. For an unexpected exception, it includes the source line."""
     if isinstance(error, QuiesceError):
         return error.message()
     return reasons.archiver_failed(detail=ChildCrash.from_exception(error)).message()
 
 
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:
-    """The function of the child. It returns if its node has stopped, which is no fault."""
+    """The child process's entry point. It returns normally when the node that it is watching stops."""
     async with DaemonClient(task.cluster, name="archiver", timeout=_CALL_TIMEOUT_S) as client:
         await Archiver(task, client, parent.report).run()

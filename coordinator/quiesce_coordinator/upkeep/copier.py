@@ -1,8 +1,8 @@
-"""Copies the snapshots and the change files of policies to their other repositories, beside the backups.
+"""Copies each policy's snapshots and change files to its other repositories, independently of the backups.
 
-The repositories show what is missing. So after a crash, the next coordinator continues where the copy ended. A policy
-only stores up to which snapshot everything is copied. The cluster says whether there are new changes, so an idle
-cluster causes few requests.
+The copier finds out what is missing by comparing the repositories, so the next coordinator can resume after a crash.
+The policy only records up to which snapshot everything was copied. The copier asks the cluster, not the repository,
+whether there are new changes, so an idle cluster causes few repository requests.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -38,47 +39,63 @@ from quiesce_core.repository.removal import copy_pins
 log = structlog.get_logger("copies")
 
 CHANGE_COPY_INTERVAL_MS = 10_000
-# Files without changes only say that time has passed. But without them, the primary looks dead to a standby.
+# Empty change files are copied less often. They are still needed, or a standby would think that the primary is down.
 IDLE_COPY_INTERVAL_MS = 120_000
-# A standby waits for the change files, so their copy cannot use the long pauses between failed backups.
+# Retry more often than the backup backoff allows, because a standby may be waiting for the change files.
 CHANGE_COPY_PROBE_MS = 5_000
 _EXPEDITED_INTERVAL_MS = 500
 _EXPEDITED_FOR_MS = 60_000
 
 
+class _CopyStep(NamedTuple):
+    """The result of trying to copy the next snapshot."""
+
+    # The snapshot that was copied. Empty if none was left.
+    snapshot_id: str = ""
+    # Set if none was left: the log index up to which all snapshots are now copied.
+    copied_index: int = 0
+
+
+class _LastChangeCopy(NamedTuple):
+    """The last successful copy of change files to a target, and the inputs that its work item had."""
+
+    inputs: object
+    position: ChangePosition
+    time_ms: int
+
+
 def find_uncopied_snapshots(
     source: Repository, target: Repository, owner: SnapshotOwner, copied_index: int, log_indexes: dict[str, int]
 ) -> list[str]:
-    """Return the ids of the snapshots that must be copied, the newest first.
+    """Return the ids of a policy's snapshots that still need to be copied, newest first.
 
     Args:
-        source: the repository of the backups.
-        target: the repository of the copies.
-        owner: the policy.
-        copied_index: snapshots up to this log index are copied already, or were deleted in the target since.
-        log_indexes: the log indexes of snapshots, so that several calls read each manifest once. 0: it is not of this
-            policy.
+        source: the repository that the backups are written to.
+        target: the repository that receives the copies.
+        owner: selects the policy's snapshots.
+        copied_index: snapshots up to this log index are skipped. They were already copied, although the target may
+            have deleted them since.
+        log_indexes: a cache of log indexes by snapshot id, updated in place so that each manifest is read only once.
+            Snapshots that do not belong to the policy get the index 0.
     """
     absent_ids = source.list_snapshot_ids() - target.list_snapshot_ids()
     for snapshot_id in absent_ids - log_indexes.keys():
         log_indexes[snapshot_id] = 0
-        # Checks of the source find damaged manifests. It is unknown whose snapshots they are.
+        # The owner of a damaged manifest is unknown. The source's repository check reports the damage.
         with contextlib.suppress(DamagedObject, UnknownSnapshot):
             manifest = source.read_manifest(snapshot_id)
             if owner.owns_snapshot(manifest):
                 log_indexes[snapshot_id] = manifest.log_position.index
-    return sorted(
-        (absent_id for absent_id in absent_ids if log_indexes[absent_id] > copied_index),
-        key=lambda absent_id: log_indexes[absent_id],
-        reverse=True,
-    )
+
+    uncopied_ids = [snapshot_id for snapshot_id in absent_ids if log_indexes[snapshot_id] > copied_index]
+    return sorted(uncopied_ids, key=lambda snapshot_id: log_indexes[snapshot_id], reverse=True)
 
 
 class Copier:
-    """Plans and makes the copies. A failure does not affect the backups.
+    """Plans and runs the copies. A failed copy does not affect backups.
 
-    `throttle` limits all copies together. `add_file` gets the address of a repository, and the header of each change
-    file that was copied to it.
+    `throttle` limits the combined bandwidth. `add_file` is called with the target's address and the header of each
+    copied change file.
     """
 
     def __init__(
@@ -89,14 +106,14 @@ class Copier:
         self._add_file = add_file
         # Policies with the same source and target take turns.
         self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
-        # By target: the inputs of the last successful copy of change files, its position, and its time.
-        self._copied_changes: dict[str, tuple[object, ChangePosition, int]] = {}
-        # The argument and the time of the last call of `expedite`.
+        # Keyed by the target's name.
+        self._last_change_copies: dict[str, _LastChangeCopy] = {}
+        # The position and the time of the last `expedite` call.
         self._expedited_position = ChangePosition(0)
         self._expedited_ms = 0
 
     def expedite(self, position: ChangePosition) -> None:
-        """Copy the changes up to a position as soon as they are archived, because a switchover waits for them."""
+        """Copy changes up to `position` as soon as they are archived, because a switchover is waiting for them."""
         self._expedited_position = position
         self._expedited_ms = self._context.clock()
         self._context.policies.changed.set()
@@ -105,8 +122,14 @@ class Copier:
         return 0 <= self._context.clock() - self._expedited_ms < _EXPEDITED_FOR_MS
 
     def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield the copies. Each backup ends their back-off, because an operator runs the policy after a repair."""
-        for policy in (policy for policy in policies if not policy.paused):
+        """Yield work items that copy snapshots and change files, for each target of each active policy.
+
+        An item runs immediately when its `inputs` change. They include the last snapshot id, so an operator can end
+        the backoff after a repair by running a backup.
+        """
+        for policy in policies:
+            if policy.paused:
+                continue
             for target in policy.spec.copy_to:
                 build_item = partial(
                     WorkItem,
@@ -120,7 +143,9 @@ class Copier:
                 inputs: object = policy.last_snapshot_id, self._is_replaced(state)
                 run = partial(self._copy_snapshots, policy, target)
                 yield build_item(WorkKey(WorkKind.COPY_SNAPSHOTS, target, name), run, inputs)
-                # The first copy of a snapshot creates the target, and checks its protection and its lineage.
+
+                # Change files must wait for the first snapshot copy, which creates the target and checks its
+                # protection and lineage.
                 if policy.spec.continuous_ms and state.snapshot_id:
                     inputs = policy.last_snapshot_id, state, decisions.timeline, self._expedited_ms
                     run = partial(self._copy_changes, policy, target, inputs)
@@ -129,7 +154,7 @@ class Copier:
                     yield build_item(key, run, inputs, period_ms, probe_ms=CHANGE_COPY_PROBE_MS)
 
     def _is_replaced(self, state: CopyState) -> bool:
-        """Return whether the cluster knows another repository under this name than the one that got the copies."""
+        """Return whether the target's name now refers to a different repository than the one that got the copies."""
         try:
             return state.is_for_other_repository(self._context.get_repository(state.repository).expected_protection.id)
         except QuiesceError as error:
@@ -138,7 +163,7 @@ class Copier:
             return False
 
     async def _copy_snapshots(self, policy: BackupPolicy, target: str) -> None:
-        """Copy all missing snapshots of a policy to one repository, and store in the policy how far it is."""
+        """Copy a policy's missing snapshots to one repository, and record the progress in the policy."""
         if not policy.is_copy_behind(target) and not self._is_replaced(policy.get_copy_state(target)):
             return
         async with self._route_locks[policy.spec.repository, target]:
@@ -147,18 +172,23 @@ class Copier:
             state, count = await self._copy_missing_snapshots(policy, target)
 
         def record_copy(current: BackupPolicy) -> BackupPolicy:
-            text = f"{format_amount(count, 'snapshots')} copied to {target}"
-            return (current.with_event(state.last_success_ms, text) if count else current).with_copy_state(state)
+            if count:
+                event = f"{format_amount(count, 'snapshots')} copied to {target}"
+                current = current.with_event(state.last_success_ms, event)
+            return current.with_copy_state(state)
 
         with postpone_on_error():
             await self._context.policies.update_policy(policy.spec.name, record_copy)
 
     async def _copy_missing_snapshots(self, policy: BackupPolicy, repository: str) -> tuple[CopyState, int]:
-        """Return the new state, and the number of copied snapshots.
+        """Validate the target `repository`, then copy the policy's missing snapshots (newest first) and the pins.
+
+        Returns:
+            The policy's new copy state for this target, and the number of snapshots copied.
 
         Raises:
-            DamagedObject, ObjectNotCopied, SnapshotExists: a snapshot cannot be copied. All others are.
-            LineageConflict: the target has snapshots of this name from another lineage.
+            DamagedObject, ObjectNotCopied, SnapshotExists: one snapshot failed. Raised after copying all the others.
+            LineageConflict: the target contains snapshots with this cluster name but a different history.
             QuiesceError: a repository cannot be used.
         """
         context = self._context
@@ -166,18 +196,23 @@ class Copier:
         source = context.get_repository(policy.spec.repository)
         target = context.get_repository(repository)
         await target.check_copy_target(source, is_first_copy=not state.snapshot_id)
-        if state.is_for_other_repository(target_id := target.expected_protection.id):
+        target_id = target.expected_protection.id
+        if state.is_for_other_repository(target_id):
+            # The target was replaced, so copy everything again.
             state = CopyState(repository)
         await context.lineage_checker.check_lineage_conflicts(target)
-        # Snapshots that were handed over are not copied: their log indexes are those of another log.
+
+        # Skip snapshots adopted from other clusters, because their log indexes refer to a different log.
         decisions = msgspec.structs.replace(await context.lineage_checker.load_decisions(), handed_over={})
         owner = SnapshotOwner(context.client.cluster_id or "", policy.spec, decisions)
         errors = dict[str, QuiesceError]()
         log_indexes = dict[str, int]()
-        count = 0
 
-        def copy_next_snapshot(original: Repository, copy: Repository) -> tuple[str, int]:
-            """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
+        def copy_next_snapshot(original: Repository, copy: Repository) -> _CopyStep:
+            """Copy one missing snapshot and return its id. Failed snapshots are recorded in `errors` and skipped.
+
+            If none is left, copy the pins, and return the log index up to which snapshots are now copied.
+            """
             for snapshot_id in find_uncopied_snapshots(original, copy, owner, state.index, log_indexes):
                 if snapshot_id in errors:
                     continue
@@ -192,37 +227,60 @@ class Copier:
                     log.warning("snapshot not copied", snapshot=snapshot_id, to=target.location, error=error.message())
                     errors[snapshot_id] = error
                 else:
-                    return snapshot_id, 0
+                    return _CopyStep(snapshot_id=snapshot_id)
+
             copy_pins(original, copy, context.clock())
             with contextlib.suppress(UnknownSnapshot):
-                return "", original.read_manifest(policy.last_snapshot_id).log_position.index
-            return "", state.index
+                return _CopyStep(copied_index=original.read_manifest(policy.last_snapshot_id).log_position.index)
+            return _CopyStep(copied_index=state.index)
 
+        count = 0
         with stop_on_exit() as check_stopped:
-            # List again after each snapshot: if a backup has succeeded in the meantime, its snapshot is the next one.
-            while (result := await target.run_copy(source, copy_next_snapshot))[0]:
+            # Each step lists the snapshots again, so that a backup that finished in the meantime is copied next.
+            step = await target.run_copy(source, copy_next_snapshot)
+            while step.snapshot_id:
                 count += 1
-                log.info("snapshot copied", policy=policy.spec.name, snapshot=result[0], to=target.location)
-        for error in errors.values():
-            raise error
-        return CopyState(repository, policy.last_snapshot_id, result[1], context.clock(), target_id), count
+                log.info("snapshot copied", policy=policy.spec.name, snapshot=step.snapshot_id, to=target.location)
+                step = await target.run_copy(source, copy_next_snapshot)
+        if errors:
+            raise next(iter(errors.values()))
+        return CopyState(repository, policy.last_snapshot_id, step.copied_index, context.clock(), target_id), count
+
+    async def _needs_change_copy(self, policy: BackupPolicy, repository: str, inputs: object) -> bool:
+        """Return whether a target may be missing change files, without making any repository request.
+
+        A copy is unnecessary if a recent one had the same work item `inputs`, and reached the required position.
+        """
+        with postpone_on_error():
+            change_log = await fetch_change_log(self._context.client)
+        archived = ChangePosition.from_message(change_log.archived)
+        last_change = ChangePosition.from_message(change_log.last)
+        last_snapshot = ChangePosition(policy.get_copy_state(repository).index)
+        # The target should reach the last change and its last snapshot, as far as those positions are archived.
+        required = min(archived, max(last_change, last_snapshot))
+        if self._is_expedited():
+            # A switchover is waiting, and the archived position in the cluster lags by a few seconds.
+            required = max(required, self._expedited_position)
+
+        last_copy = self._last_change_copies.get(repository)
+        if last_copy is None or last_copy.inputs != inputs or last_copy.position < required:
+            return True
+        is_recent = 0 <= self._context.clock() - last_copy.time_ms < IDLE_COPY_INTERVAL_MS
+        return not is_recent
 
     async def _copy_changes(self, policy: BackupPolicy, repository: str, inputs: object) -> None:
-        """Copy all missing change files, if the target may lack any."""
+        """Copy the policy's new change files to the target `repository`, unless it is known to be up to date.
+
+        `inputs` is an opaque value that is only compared with the last copy's. A difference forces a new copy.
+        If the two archives have diverged, that is recorded in the cluster, which blocks further backups.
+        """
+        if not await self._needs_change_copy(policy, repository, inputs):
+            return
+        # Forget the last success. If this copy fails, the next attempt must not be skipped and count as a success.
+        self._last_change_copies.pop(repository, None)
+
         context = self._context
         loop = asyncio.get_running_loop()
-        with postpone_on_error():
-            change_log = await fetch_change_log(context.client)
-        archived, last_change = map(ChangePosition.from_message, (change_log.archived, change_log.last))
-        needed = min(archived, max(last_change, ChangePosition(policy.get_copy_state(repository).index)))
-        if self._is_expedited():
-            # The cluster learns the archived position some seconds late.
-            needed = max(needed, self._expedited_position)
-        last_inputs, position, copied_ms = self._copied_changes.get(repository, (None, needed, 0))
-        if last_inputs == inputs and position >= needed and 0 <= context.clock() - copied_ms < IDLE_COPY_INTERVAL_MS:
-            return
-        # After a failure, only a real copy counts as a success.
-        self._copied_changes.pop(repository, None)
         source = context.get_repository(policy.spec.repository)
         target = context.get_repository(repository)
         timeline_id = await context.lineage_checker.fetch_timeline_id()
@@ -236,7 +294,7 @@ class Copier:
             try:
                 reached = await target.run_copy(source, copy_new_files)
             except ArchiveDiverged:
-                # The first repository was set back with the nodes, so only the copy has the lost writes.
+                # The source was rolled back together with the nodes, so only the target contains the lost writes.
                 await context.lineage_checker.record_divergence(timeline_id, target.location)
                 raise
-        self._copied_changes[repository] = inputs, reached or ChangePosition(0), context.clock()
+        self._last_change_copies[repository] = _LastChangeCopy(inputs, reached or ChangePosition(0), context.clock())

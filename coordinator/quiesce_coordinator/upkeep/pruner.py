@@ -1,7 +1,8 @@
-"""Applies the retention rules of policies after each successful run and once a day.
+"""Applies the policies' retention rules and collects garbage, after each successful backup and once a day.
 
-Each step removes one snapshot, and may be repeated after a crash. No state is kept between steps: the contents of the
-repository show what remains to be done.
+`policies/retention.py` decides which snapshots to keep. This module gathers its inputs and does the deleting. Each step
+deletes one snapshot and is safe to repeat after a crash. No state is kept between steps, because the repository's
+contents show what remains to be done.
 """
 
 from __future__ import annotations
@@ -50,15 +51,15 @@ from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.snapshot.manifest import Manifest
 
 log = structlog.get_logger("retention")
-# The id of the snapshot that the next run will make.
+# In a preview, the placeholder id of the snapshot that the next backup will create.
 _UPCOMING_SNAPSHOT_ID = ""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotOwner:
-    """The owner of snapshots: a policy of a cluster.
+    """Identifies the snapshots that belong to one policy of one cluster.
 
-    Its rules do not apply to other snapshots in the same repository, unless an operator has handed them over.
+    The policy's rules do not apply to other snapshots in the repository, unless an operator handed them over.
     """
 
     cluster_id: str
@@ -66,7 +67,7 @@ class SnapshotOwner:
     decisions: LineageDecisions = field(default_factory=LineageDecisions)
 
     def owns_snapshot(self, manifest: Manifest) -> bool:
-        """Return whether a run of this policy made the snapshot, in this cluster or in one that has handed it over."""
+        """Return whether this policy created the snapshot, in this cluster or in a cluster that handed it over."""
         if manifest.policy != self.spec.name or manifest.snapshot_id in self.decisions.abandoned_snapshots:
             return False
         handed_over = manifest.log_position.index <= self.decisions.handed_over.get(manifest.cluster_id, -1)
@@ -74,36 +75,35 @@ class SnapshotOwner:
 
     @property
     def timeline_id(self) -> str:
-        """The present timeline of the cluster. Retention leaves its earlier ones alone, so they stay restorable."""
+        """The cluster's current timeline. Retention ignores earlier timelines, so they stay restorable."""
         return self.decisions.get_timeline_id(self.cluster_id)
 
     def find_window_starts(self, window: RecoveryWindow) -> dict[str, int]:
-        """Return from which log index on the policy's recovery window needs each timeline."""
-        adopted_ids = sorted(self.decisions.handed_over, key=self.decisions.handed_over.__getitem__, reverse=True)
+        """Return the first log index that the policy's recovery window needs, by timeline id."""
+        if not self.spec.continuous_ms:
+            return {}
+        handed_over = self.decisions.handed_over
+        adopted_ids = sorted(handed_over, key=lambda cluster_id: handed_over[cluster_id], reverse=True)
         timeline_ids = [self.timeline_id, *(timeline.id for timeline in window.list_timelines(*adopted_ids))]
-        return (
-            window.find_retention_starts(timeline_ids, self.spec.continuous_ms, self.owns_snapshot)
-            if self.spec.continuous_ms
-            else {}
-        )
+        return window.find_retention_starts(timeline_ids, self.spec.continuous_ms, self.owns_snapshot)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyConstraints:
-    """What the other repositories of a policy mean for the retention in one of them."""
+    """Extra reasons to keep snapshots in one repository, which come from the policy's other repositories."""
 
-    # For the first repository: up to which log index the snapshots are copied, by the name of each target.
+    # In the policy's first repository: the log index up to which snapshots were copied, by target name.
     copied_indexes: Mapping[str, int] = field(default_factory=dict)
-    # For a repository of copies: the reasons of the pins in the first repository, by snapshot id.
+    # In a copy target: the pins of the first repository. Maps each snapshot id to the reason for its pin.
     pins: Mapping[str, str] = field(default_factory=dict)
 
     def find_pending_copies(self, manifest: Manifest) -> tuple[str, ...]:
-        """Return the names of the repositories that still wait for a copy of a snapshot."""
+        """Return the names of the repositories that the snapshot has not been copied to yet."""
         return tuple(name for name, index in self.copied_indexes.items() if index < manifest.log_position.index)
 
 
 class StillRetained(Exception):
-    """The rules now keep a snapshot that was to be removed, because other snapshots are gone."""
+    """A snapshot that was planned for deletion must now be kept, because other snapshots have disappeared."""
 
 
 def plan_repository_retention(
@@ -113,7 +113,7 @@ def plan_repository_retention(
     now_ms: int,
     upcoming: RetentionCandidate | None = None,
 ) -> list[RetentionDecision]:
-    """Return a decision for each snapshot of the policy, newest first. `upcoming` is one that does not exist yet."""
+    """Decide which of a policy's snapshots to keep, newest first. `upcoming` adds a future snapshot for previews."""
     # Skip unreadable manifests. Their snapshots may belong to another policy.
     window = compute_window(repository)
     pins = read_pin_reasons(repository, now_ms)
@@ -129,41 +129,52 @@ def _plan_from_manifests(
     now_ms: int,
     upcoming: RetentionCandidate | None = None,
 ) -> list[RetentionDecision]:
+    """Return a keep-or-delete decision for each snapshot in `manifests` that belongs to `owner`.
+
+    This collects what `plan_retention` needs to know about each snapshot: whether it is intact, verified by a drill,
+    needed for the recovery window, or waiting to be copied. `pins` maps snapshot ids to pin reasons. `upcoming` is a
+    snapshot that does not exist yet, for previews.
+    """
     own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
     intact_ids = {manifest.snapshot_id for manifest in own_manifests} - window.damaged_ids
     verified = read_verified_times(window.repository, intact_ids)
-    window_starts = owner.find_window_starts(window) if owner.spec.continuous_ms else {}
+    window_starts = owner.find_window_starts(window)
 
-    def explain_window(manifest: Manifest) -> str:
-        # The first snapshot would be enough without gaps. But a restore would then read all changes of the window.
-        title = f"the recovery window of {format_exact_duration(owner.spec.continuous_ms)}"
-        start = window_starts.get(manifest.timeline_id)
-        if start is None or not manifest.complete or manifest.log_position.index < start:
-            return ""
-        if manifest.log_position.index > start:
-            return f"in {title}"
-        return f"{title} starts from it, and older change files are deleted"
-
-    snapshots = [
-        RetentionCandidate(
+    candidates = []
+    for manifest in own_manifests:
+        # The log index of a snapshot adopted from another cluster is not comparable with ours.
+        is_own_cluster = manifest.cluster_id == owner.cluster_id
+        candidate = RetentionCandidate(
             manifest.snapshot_id,
             manifest.log_position.time_ms,
             verified.get(manifest.snapshot_id, 0),
             intact=manifest.snapshot_id in intact_ids,
             databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
-            log_index=manifest.log_position.index if manifest.cluster_id == owner.cluster_id else 0,
+            log_index=manifest.log_position.index if is_own_cluster else 0,
             manual=manifest.manual_run,
-            window_reason=explain_window(manifest),
-            pending_copies=constraints.find_pending_copies(manifest) if manifest.cluster_id == owner.cluster_id else (),
+            window_reason=_explain_window_reason(manifest, window_starts, owner.spec.continuous_ms),
+            pending_copies=constraints.find_pending_copies(manifest) if is_own_cluster else (),
         )
-        for manifest in own_manifests
-    ]
-    candidates = [*snapshots, upcoming] if upcoming else snapshots
+        candidates.append(candidate)
+    if upcoming:
+        candidates.append(upcoming)
     return plan_retention(candidates, owner.spec, {**constraints.pins, **pins}, now_ms)
 
 
+def _explain_window_reason(manifest: Manifest, window_starts: Mapping[str, int], window_ms: int) -> str:
+    """Return why the recovery window needs a snapshot, or an empty string if it does not."""
+    start = window_starts.get(manifest.timeline_id)
+    if start is None or not manifest.complete or manifest.log_position.index < start:
+        return ""
+    title = f"the recovery window of {format_exact_duration(window_ms)}"
+    if manifest.log_position.index > start:
+        # Without gaps, the first snapshot would be enough, but a restore might then have to read the entire window.
+        return f"in {title}"
+    return f"{title} starts from it, and older change files are deleted"
+
+
 def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
-    """Delete the change files before the policy's window, and abandoned archives. Return the number of files."""
+    """Delete abandoned archives, and change files older than the recovery window. Return the number of files."""
     window = compute_window(repository)
     live_id = owner.timeline_id if owner.spec.continuous_ms else ""
     deleted = 0
@@ -187,9 +198,9 @@ def remove_expired_snapshot(
     kept_ids: Collection[str],
     now_ms: int,
 ) -> bool:
-    """Remove a snapshot if the rules still allow it. Return False if it does not exist any longer.
+    """Delete a snapshot after checking again that the retention rules allow it. Return False if it is already gone.
 
-    Only the snapshots that the plan keeps, `kept_ids`, may replace it, because the others are about to be removed too.
+    The check only counts `kept_ids`, the snapshots that the plan keeps, because the others are about to be deleted too.
 
     Raises:
         StillRetained: the rules keep the snapshot now.
@@ -203,7 +214,7 @@ def remove_expired_snapshot(
 
     def check_still_expired(state: RemovalContext) -> None:
         if state.target is None or not owner.owns_snapshot(state.target):
-            raise StillRetained("its manifest cannot be read, or is not that of a run of the policy")
+            raise StillRetained("its manifest is unreadable, or it does not belong to this policy")
         manifests = [*filter(is_replacement, state.remaining), state.target]
         decisions = _plan_from_manifests(state.window, owner, constraints, manifests, state.pins, now_ms)
         for decision in decisions:
@@ -214,13 +225,13 @@ def remove_expired_snapshot(
     return remove_snapshot(repository, snapshot_id, check_still_expired, now_ms=now_ms)
 
 
-# A policy's event log is short, so it lists this many removals. The log has all of them.
+# A policy's event log is short, so it lists at most this many deletions. The daemon log lists all of them.
 _MAX_LISTED_REMOVALS = 10
-# A second site that hangs must not make `quiesce snapshots pin` fail.
+# An unresponsive second site must not make `quiesce snapshots pin` fail.
 _COPY_PINS_TIMEOUT_S = 3.0
-# Retention frees the space that backups need, so its pause does not grow.
+# Keep the backoff short, because retention frees the space that backups need.
 _RETRY = RunRetry(max_ms=60_000)
-# A collection reads all manifests, which is too costly to repeat each minute for one object that cannot be deleted.
+# Garbage collection reads all manifests, which is too expensive to repeat every minute for one undeletable object.
 _COLLECTION_RETRY = RunRetry(first_ms=5_000, max_ms=900_000)
 
 
@@ -229,7 +240,7 @@ class Pruner:
 
     Args:
         context: the cluster and its repositories.
-        cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
+        cluster_clock: returns the Unix time in milliseconds that most node clocks have reached, or 0 if unknown.
         grace_ms: how long an object must be unused before it is removed.
     """
 
@@ -239,24 +250,30 @@ class Pruner:
         self._clock = context.clock
         self._cluster_clock = cluster_clock
         self.grace_ms = grace_ms
-        # Work takes turns if it has the same repository, and the same first repository, which has the pins.
+        # Serializes work that has the same first repository, which holds the pins, and the same repository to prune.
         self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
-        # By location: counts the collections outside of the work queue that may begin or end an alarm.
+        # Incrementing a repository's counter changes the inputs of its work item, which triggers a garbage collection.
         self._collection_requests = Counter[str]()
         self._failing_collections: set[str] = set()
 
     def plan(self, policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield the retention of each policy in each repository, and the garbage collection of each repository."""
+        """Yield a retention item for each policy and repository, and a garbage collection item for each repository."""
         names = {DEFAULT_REPOSITORY}
-        # In a restored cluster, the repositories of a paused policy may belong to the original cluster.
-        for policy in (policy for policy in policies if not policy.paused):
+        for policy in policies:
+            # In a restored cluster, the repositories of a paused policy may still belong to the original cluster.
+            if policy.paused:
+                continue
             names.update(policy.retention_repositories)
-            # Snapshots may have waited for a copy. The rules are no input, so that new rules can be previewed.
+            # Run after each backup, and after each copy because snapshots are kept until they are copied. Do not run
+            # when the rules change, so that an operator can preview the new rules first.
             inputs = policy.backups.last_success_ms, policy.copies
             for name in policy.retention_repositories:
                 key = WorkKey(WorkKind.RETENTION, name, policy.spec.name)
                 yield WorkItem(key, partial(self._run_retention, policy, name), inputs, retry=_RETRY, title="retention")
-        for location in {*map(self._context.repositories.find_location, names)} - {""}:
+
+        locations = {self._context.repositories.find_location(name) for name in names}
+        # A name that is not configured has an empty location.
+        for location in locations - {""}:
             key = WorkKey(WorkKind.GARBAGE, location)
             run = partial(self._run_collection, location)
             yield WorkItem(key, run, self._collection_requests[location], retry=_COLLECTION_RETRY)
@@ -264,25 +281,26 @@ class Pruner:
     async def _run_retention(self, policy: BackupPolicy, name: str) -> None:
         if keeps_all(policy.spec.retention) and not policy.spec.continuous_ms:
             return
-        primary, repository = map(self._context.get_repository, (policy.spec.repository, name))
+        primary = self._context.get_repository(policy.spec.repository)
+        repository = self._context.get_repository(name)
         try:
             async with self._route_locks[primary.location, repository.location]:
                 await self.apply_retention(policy.spec.name, name)
         except RepositoryMissing:
-            # The first backup creates it.
+            # It is normal for the repository not to exist before the first backup.
             if policy.backups.last_success_ms:
                 raise
 
     async def _run_collection(self, location: str) -> None:
         async with self._route_locks[location, location]:
-            # A missing repository has no garbage. If it should exist, the status says so.
+            # A missing repository has no garbage. If it should exist, a health rule reports it.
             with contextlib.suppress(RepositoryMissing):
                 await self._collect(self._context.get_repository(location), self.grace_ms, dry_run=False)
 
     async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[RetentionDecision]:
-        """Return what the rules of a policy decide now, for all its repositories. Raises UnknownPolicy.
+        """Preview a policy's retention decisions in all its repositories. Raises UnknownPolicy.
 
-        With `after_next_run`, it is what they will decide after the next scheduled backup.
+        With `after_next_run`, return the decisions as they will be after the next scheduled backup.
         """
         policy = (await self._policies.find_policy(policy_name)).value
         now_ms = await self._read_retention_clock_ms()
@@ -297,7 +315,7 @@ class Pruner:
         return [decision for decision in decisions if decision.snapshot_id != _UPCOMING_SNAPSHOT_ID]
 
     async def explain_snapshot(self, policy_name: str, repository: str, manifest: Manifest) -> RetentionDecision | None:
-        """Return what the rules of a policy decide about a snapshot; None if it is not one of the policy.
+        """Return the retention decision for one snapshot, or None if it does not belong to the policy.
 
         Raises:
             UnknownPolicy: no policy has this name.
@@ -307,7 +325,7 @@ class Pruner:
             return None
         find_location = self._context.repositories.find_location
         if find_location(repository) not in map(find_location, policy.retention_repositories):
-            reason = f"its policy {policy_name} deletes nothing in this repository"
+            reason = f"policy {policy_name} does not delete snapshots in this repository"
             return RetentionDecision(
                 snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=[reason]
             )
@@ -330,16 +348,19 @@ class Pruner:
     async def _load_copy_constraints(
         self, repository: RepositoryHandle, policy: BackupPolicy, now_ms: int
     ) -> CopyConstraints:
-        """Return what retention in a repository must respect. No copy is deleted while the first repository fails."""
+        """Return the constraints from the policy's other repositories.
+
+        For a copy target, this reads the first repository, so no copy is deleted while that repository is unusable.
+        """
         primary = self._context.get_repository(policy.spec.repository)
         if repository.location == primary.location:
             return CopyConstraints({name: policy.get_copy_state(name).index for name in policy.spec.copy_to})
         return CopyConstraints(pins=await primary.run(lambda source: read_pin_reasons(source, now_ms)))
 
     async def copy_pins(self, location: str) -> None:
-        """Copy the pins of a repository to the repositories with its copies, if they answer quickly.
+        """Try briefly to copy a repository's pins to its copy targets.
 
-        Retention does the same before it deletes a copy, so a failure is only logged.
+        A failure is only logged, because retention copies the pins again before it deletes anything from a target.
         """
         try:
             async with asyncio.timeout(_COPY_PINS_TIMEOUT_S):
@@ -352,19 +373,24 @@ class Pruner:
             log.warning("pins are not copied yet", repository=location, error=repr(error))
 
     async def _copy_pins_to_target(self, source: str, target: str) -> None:
-        original, copy = map(self._context.get_repository, (source, target))
+        original = self._context.get_repository(source)
+        copy = self._context.get_repository(target)
         if original.location != copy.location:
             await copy.run_copy(original, partial(copy_pins, now_ms=self._clock()))
 
     async def _read_retention_clock_ms(self) -> int:
-        """Return the time for the rules. The earlier clock counts: one that is ahead would make all snapshots old."""
-        return min(await self._cluster_clock() or sys.maxsize, self._clock())
+        """Return the earlier of the cluster's and the local time, because a fast clock would expire all snapshots."""
+        cluster_ms = await self._cluster_clock()
+        local_ms = self._clock()
+        return min(cluster_ms, local_ms) if cluster_ms else local_ms
 
     async def apply_retention(self, policy_name: str, only_repository: str = "") -> ApplyRetentionResponse:
-        """Remove the snapshots that no rule of a policy keeps, in one of its repositories, or in all.
+        """Delete a policy's expired snapshots and change files, record that in its event log, and collect garbage.
+
+        This covers all of the policy's repositories, unless `only_repository` is set.
 
         Raises:
-            ObjectsNotDeleted: a repository refuses to delete some snapshots or change files. The others were deleted.
+            ObjectsNotDeleted: a repository refused to delete some snapshots or change files. The rest were deleted.
             UnknownPolicy: no policy has this name.
         """
         policy = (await self._policies.find_policy(policy_name)).value
@@ -372,21 +398,24 @@ class Pruner:
         result = ApplyRetentionResponse()
         pruned_names = []
         last_error: QuiesceError | None = None
-        for name in (name for name in policy.retention_repositories if only_repository in ("", name)):
+        for name in policy.retention_repositories:
+            if only_repository and name != only_repository:
+                continue
             removed_before = len(result.removed)
             try:
                 await self._prune_repository(name, policy, now_ms, result)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
-                log.warning("retention has failed", policy=policy_name, repository=name, error=error.message())
+                log.warning("retention failed", policy=policy_name, repository=name, error=error.message())
                 last_error = error
             if len(result.removed) > removed_before:
                 pruned_names.append(name)
+
         with wrap_errors_after_change("Snapshots were deleted", has_changed=bool(result.removed)):
             await self._policies.add_events(policy_name, self._clock(), list(_describe_removals(result)))
         for name in pruned_names:
-            # The work queue repeats a collection that has failed, and raises the alarm.
-            with warn_on_error("the collection after retention has failed", QuiesceError, repository=name):
+            # If this fails, the work queue retries the collection and raises the alarm.
+            with warn_on_error("garbage collection after retention failed", QuiesceError, repository=name):
                 await self.collect_garbage(name)
         if last_error is not None:
             raise last_error
@@ -395,11 +424,18 @@ class Pruner:
     async def _prune_repository(
         self, name: str, policy: BackupPolicy, now_ms: int, result: ApplyRetentionResponse
     ) -> None:
+        """Delete a policy's expired snapshots and change files in one repository, and add the outcome to `result`.
+
+        Each snapshot is checked again just before its deletion, and goes into `result.refused` if it must stay.
+        Deletions that the storage rejects are collected in a Deleter and raised at the end, so that one undeletable
+        object does not block the rest.
+        """
         await self._copy_pins_to_target(policy.spec.repository, name)
         repository = self._context.get_repository(name)
         decisions = await self._plan_repository(name, policy, now_ms)
         result.decisions.extend(decisions)
         kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
+        deleter = await repository.run(lambda opened: Deleter(opened.objects))
 
         async def remove(snapshot_id: str) -> bool:
             owner = await self._build_owner(policy)
@@ -413,8 +449,7 @@ class Pruner:
 
             return await repository.run(remove_or_defer)
 
-        deleter = await repository.run(lambda opened: Deleter(opened.objects))
-        # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
+        # Delete the oldest snapshots first, so that an interruption leaves the newer ones.
         for decision in reversed(decisions):
             action = "keep" if decision.keep else "remove"
             log.info(action, policy=policy.spec.name, snapshot=decision.snapshot_id, reason="; ".join(decision.reasons))
@@ -422,12 +457,13 @@ class Pruner:
                 if not decision.keep and await remove(decision.snapshot_id):
                     result.removed.append(decision.snapshot_id)
             except (RepositoryUnusable, RepositoryFull):
-                # Each further snapshot would fail in the same way.
+                # All remaining snapshots would fail in the same way.
                 raise
             except (StillRetained, QuiesceError) as error:
                 reason = error.message() if isinstance(error, QuiesceError) else str(error)
                 result.refused.add(snapshot_id=decision.snapshot_id, reason=reason)
                 log.warning("snapshot not deleted", snapshot=decision.snapshot_id, reason=reason)
+
         owner = await self._build_owner(policy)
         result.removed_change_files += await repository.run(lambda opened: prune_change_files(opened, owner, now_ms))
         deleter.raise_failures()
@@ -435,14 +471,15 @@ class Pruner:
     async def collect_garbage(
         self, name: str, *, grace_ms: int | None = None, dry_run: bool = False
     ) -> CollectionResult:
-        """Record unused objects of a repository, and remove those that were recorded a grace time ago."""
+        """Mark a repository's unused objects, and delete the objects whose grace period has expired."""
         repository = self._context.get_repository(name)
         was_failing = repository.location in self._failing_collections
         try:
             return await self._collect(repository, self.grace_ms if grace_ms is None else grace_ms, dry_run=dry_run)
         finally:
             if was_failing != (repository.location in self._failing_collections):
-                # Only a collection in the work queue begins or ends the alarm, and the next one may be a day away.
+                # Trigger the work queue's own collection. Only that one raises or clears the alarm, and its next
+                # run could be a day away.
                 self._collection_requests[repository.location] += 1
                 self._policies.changed.set()
 
@@ -457,9 +494,13 @@ class Pruner:
         if not dry_run:
             self._failing_collections.discard(repository.location)
             log.info(
-                "garbage", repository=repository.location, removed=len(result.removed), bytes=result.removed_bytes,
-                waiting=result.waiting, superseded=result.superseded,
-            )  # fmt: skip
+                "garbage collected",
+                repository=repository.location,
+                removed=len(result.removed),
+                bytes=result.removed_bytes,
+                waiting=result.waiting,
+                superseded=result.superseded,
+            )
         return result
 
     async def _build_owner(self, policy: BackupPolicy) -> SnapshotOwner:
@@ -468,7 +509,7 @@ class Pruner:
 
 
 def _describe_removals(result: ApplyRetentionResponse) -> Iterator[str]:
-    """Yield the lines for the event log of a policy."""
+    """Yield the entries for the policy's event log."""
     warnings = {decision.snapshot_id: decision.reasons[1:] for decision in result.decisions if not decision.keep}
     for snapshot_id in result.removed[:_MAX_LISTED_REMOVALS]:
         yield "; ".join((f"snapshot {snapshot_id} deleted: no rule keeps it", *warnings[snapshot_id]))

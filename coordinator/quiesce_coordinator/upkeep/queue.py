@@ -1,8 +1,10 @@
-"""The one work queue for upkeep, as in the controllers of Kubernetes. It runs in the leading coordinator.
+"""The work queue that runs all upkeep in the leading coordinator. It is modeled on Kubernetes controllers.
 
-Planners turn the policies into work items. The queue runs one task for each key, so a repository that hangs delays no
-other. An item runs when it is new, when its inputs have changed, on request, and after its period or its back-off.
-A new leader runs every item once, so each item derives what remains to be done from the repository and the cluster.
+Every few seconds, planner functions turn the policies into work items. The queue runs at most one task per item key,
+and different keys run concurrently, so a hung repository does not delay the others. An item runs when it is new, when
+its inputs change, on request, and when its period or backoff expires.
+
+A new leader runs every item once, so an item must derive the remaining work from the repository and the cluster.
 """
 
 from __future__ import annotations
@@ -35,18 +37,18 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 log = structlog.get_logger("upkeep")
 
-# A coordinator that does not lead may have changed a policy, or the clock may have been set.
+# Plan periodically, because another coordinator may have changed a policy, or the clock may have been adjusted.
 PLAN_INTERVAL_S = 5.0
 _RETRY_S = 2.0
-# Work that errors have postponed for this long, although the cluster answers, counts as failed.
+# Work counts as failed if errors keep postponing it for this long while the cluster is reachable.
 MAX_POSTPONED_MS = 600_000
-# A demoted cluster must still bring its last changes to the standby.
+# A demoted cluster keeps archiving, because its last changes must still reach the standby.
 ARCHIVING_ROLES = (CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_DEMOTED)
 UPKEEP_RESULTS = define_json_class("Upkeep", UpkeepResults, get_key=lambda _: "results")
 
 
 class UpkeepContext(NamedTuple):
-    """What all upkeep works with. `clock` returns Unix milliseconds."""
+    """The dependencies that all upkeep shares. `clock` returns Unix milliseconds."""
 
     client: DaemonClient
     policies: PolicyStore
@@ -55,30 +57,31 @@ class UpkeepContext(NamedTuple):
     clock: Callable[[], int]
 
     def get_repository(self, name: str) -> RepositoryHandle:
-        """Return a repository with the threads of upkeep. Raises UnknownRepository."""
+        """Return a repository handle that uses the upkeep threads. Raises UnknownRepository."""
         return self.repositories.get(name, Lane.UPKEEP)
 
 
 class WorkItem(NamedTuple):
-    """A piece of upkeep."""
+    """A background task, and the rules for when to run it."""
 
     key: WorkKey
     run: Callable[[], Awaitable[object]]
-    # What the work depends on. A change makes it due, also during its back-off.
+    # Any value that the work depends on. When it changes, the work runs immediately, even during a backoff.
     inputs: object = None
-    # The pause after a success, and the pauses after failures.
+    # The pause after a success.
     period_ms: float = DAY_MS
+    # The backoff after failures.
     retry: RunRetry = RunRetry()
-    # The work does not end by itself, so new inputs cancel it.
+    # Set for work that runs indefinitely. It is cancelled and restarted when its inputs change.
     is_endless: bool = False
-    # Its name in the event log of its policy, which gets its failures.
+    # If set, failures are recorded under this name in the policy's event log.
     title: str = ""
-    # It runs only while the cluster has one of these roles. A standby must not change the repositories of its primary.
+    # The cluster roles in which the work runs. A standby must not modify its primary's repositories.
     roles: tuple[ClusterRole.ValueType, ...] = (CLUSTER_ROLE_PRIMARY,)
-    # The name of a repository that it reads, besides the repository in its key.
+    # The name of a repository that the work reads from, in addition to the one in its key.
     source: str | None = None
-    # Work that must resume quickly is also tried at this interval during its back-off. These extra attempts do not
-    # count as failures, so `retry` still decides when an outage becomes an error.
+    # Work that must resume quickly is also attempted at this interval during its backoff. These probes do not count
+    # as failures, so `retry` still determines when an outage becomes an error.
     probe_ms: float = math.inf
 
 
@@ -86,44 +89,48 @@ Planner = Callable[[Sequence[BackupPolicy], LineageDecisions], Iterable[WorkItem
 
 
 class WorkPostponed(Exception):
-    """The work has neither succeeded nor failed. It keeps its last result, and is tried again.
+    """Raised by work that neither succeeded nor failed. The queue keeps the previous result and retries.
 
-    If it is raised from another error, that error counts as a failure after MAX_POSTPONED_MS.
+    If it is chained to another error with `raise ... from`, that error counts as a failure after MAX_POSTPONED_MS.
     """
 
 
 @contextlib.contextmanager
 def postpone_on_error(*, unless: tuple[type[QuiesceError], ...] = ()) -> Iterator[None]:
-    """Turn errors into WorkPostponed, so that an outage of the cluster raises no alarm about a repository."""
+    """Convert errors to WorkPostponed, so that a cluster outage is not reported as a repository problem."""
     try:
         yield
     except unless:
         raise
     except QuiesceError as error:
-        log.warning("upkeep is postponed", error=error.message())
+        log.warning("upkeep postponed", error=error.message())
         raise WorkPostponed from error
 
 
 @dataclass(slots=True)
 class _QueueEntry:
+    """The scheduling state of a work item. Times in milliseconds are Unix times."""
+
     item: WorkItem
     is_requested: bool = True
-    # The attempts since the last success, the end of the last one in Unix milliseconds, and the pause after it.
+    # The number of attempts since the last success.
     attempts: int = 0
+    # When the last attempt finished, and how long to wait before the next one.
     ended_ms: int = 0
     pause_ms: float = 0
     timer: asyncio.TimerHandle | None = None
-    # The end of the last attempt that has counted as a success or a failure.
+    # Like `ended_ms`, but ignoring postponed attempts and failed probes.
     counted_ms: int = 0
-    # Since when errors have postponed each attempt.
+    # When the current series of postponements caused by errors began.
     postponed_since_ms: int | None = None
-    # While an attempt runs: its start on the monotonic clock, and the outage for whose end it waits.
+    # When the running attempt started, on the monotonic clock.
     started_s: float = 0.0
+    # The repository outage that is blocking the running attempt, if any.
     outage: str = ""
 
 
 class WorkQueue:
-    """Runs the upkeep."""
+    """Schedules and runs work items, and stores their failures in the cluster for the health rules."""
 
     def __init__(self, context: UpkeepContext) -> None:
         self._store = DocumentStore(context.client, UPKEEP_RESULTS)
@@ -138,7 +145,7 @@ class WorkQueue:
         self._failed: dict[WorkKey, WorkResult] = {}
 
     async def run(self, planners: Sequence[Planner]) -> None:
-        """Follow the policies until cancelled. All tasks have ended afterwards."""
+        """Plan and run work until cancelled, then cancel all tasks and wait for them."""
         try:
             await run_periodically(partial(self.plan, planners), self._policies.changed, _RETRY_S, "upkeep")
         finally:
@@ -148,58 +155,68 @@ class WorkQueue:
             await self.wait_idle()
 
     async def plan(self, planners: Sequence[Planner]) -> float:
-        """Start the work that is due, and cancel the work that no policy needs. Return the seconds to the next plan."""
+        """Start work that is due, and cancel work that is no longer needed. Return the seconds until the next call."""
         try:
             await self._plan(planners)
         except QuiesceError:
-            # An outage of the cluster has its own conditions, and explains why work is postponed.
+            # A cluster outage is reported separately, so it does not count toward MAX_POSTPONED_MS.
             for entry in self._entries.values():
                 entry.postponed_since_ms = None
             raise
         return PLAN_INTERVAL_S
 
     async def _plan(self, planners: Sequence[Planner]) -> None:
+        """Reconcile the queue with the items that the planners currently return, and store the failures."""
         if not self._entries:
-            # A takeover must not end an alarm.
+            # Inherit the previous leader's failures, so that a coordinator failover does not clear an alarm.
             results = await self.load_results()
             self._failed = {key: result._replace(is_waiting=False) for key, result in results.failed if result.failures}
+
         decisions = await self._lineage_checker.load_decisions()
         policies = await self._policies.load_policies()
         role = (await self._admin.get_replication()).role
-        items = {item.key: item for planner in planners for item in planner(policies, decisions) if role in item.roles}
+        items: dict[WorkKey, WorkItem] = {}
+        for planner in planners:
+            items |= {item.key: item for item in planner(policies, decisions) if role in item.roles}
+
         for key in self._entries.keys() - items.keys():
             log.debug("upkeep is no longer needed", **key._asdict())
             del self._entries[key]
             self._cancel_task(key)
-        for key, item in items.items():
-            entry = self._entries.setdefault(key, _QueueEntry(item))
-            if item.inputs != entry.item.inputs:
-                log.debug("upkeep is due, because its inputs have changed", **key._asdict())
-                entry.is_requested = True
-                if item.is_endless:
-                    self._cancel_task(key)
-            entry.item = item
-            if key in self._tasks and not item.is_endless:
-                self.record_outage(key, self._find_outage(entry))
-            self._start_if_due(key)
-        # A pause must not end an alarm either.
+        for item in items.values():
+            self._add_or_update_item(item)
+
+        # Forget the failures of removed items, except that pausing a policy must not clear its alarms.
         paused = {policy.spec.name for policy in policies if policy.paused}
         self._failed = {key: result for key, result in self._failed.items() if key in items or key.policy in paused}
         await self._store_results()
 
+    def _add_or_update_item(self, item: WorkItem) -> None:
+        key = item.key
+        entry = self._entries.setdefault(key, _QueueEntry(item))
+        if item.inputs != entry.item.inputs:
+            log.debug("upkeep is due, because its inputs have changed", **key._asdict())
+            entry.is_requested = True
+            if item.is_endless:
+                self._cancel_task(key)
+        entry.item = item
+        if key in self._tasks and not item.is_endless:
+            self.record_outage(key, self._find_outage(entry))
+        self._start_if_due(key)
+
     def request(self, kind: WorkKind, repository: str | None = None) -> None:
-        """Run the work of a kind now, or once more if it is running. Only the leader has any work."""
+        """Run the matching items now, or again after their current run. This does nothing except on the leader."""
         for key, entry in self._entries.items():
             if key.kind is kind and repository in (None, key.repository):
                 entry.is_requested = True
                 self._start_if_due(key)
 
     def is_running(self, key: WorkKey) -> bool:
-        """Return whether the work of a key is running."""
+        """Return whether the item with this key is running."""
         return key in self._tasks
 
     async def wait_idle(self, keys: Sequence[WorkKey] | None = None) -> None:
-        """Wait until the work of these keys, or all work, has ended. It continues after a cancellation."""
+        """Wait until the given items, or all items, have finished. Cancelling the wait does not cancel them."""
         while tasks := [task for key, task in self._tasks.items() if keys is None or key in keys]:
             await asyncio.wait(tasks)
 
@@ -208,7 +225,7 @@ class WorkQueue:
         return await self._store.load_single() or UpkeepResults()
 
     def record_result(self, key: WorkKey, error: str = "", reason: str = "") -> None:
-        """Record a failure, or a success without `error`. Endless work calls this while it runs."""
+        """Record a failure, or a success if `error` is empty. Endless work calls this while it is running."""
         before = self._failed.pop(key, WorkResult())
         if error:
             self._failed[key] = WorkResult(before.failures + 1, error, reason)
@@ -218,15 +235,15 @@ class WorkQueue:
             if error:
                 log.warning("upkeep failed", **key._asdict(), error=error)
             else:
-                log.info("upkeep works again", **key._asdict())
+                log.info("upkeep recovered", **key._asdict())
                 self._retry_failed_work(key.repository)
-            # The next plan stores the result.
+            # Trigger a planning round, which stores the result.
             self._policies.changed.set()
 
     def record_outage(self, key: WorkKey, outage: str) -> None:
-        """Record why running work waits for a repository, or "" if it does not. Endless work calls this itself.
+        """Record why running work is blocked on a repository, or "" if it is not. Endless work calls this itself.
 
-        A request is repeated for many minutes before it fails, and the status must name the cause much earlier.
+        Requests are retried for many minutes before they fail, but the status must show the cause much sooner.
         """
         if (entry := self._entries.get(key)) is not None and outage != entry.outage:
             log.debug("upkeep waits" if outage else "upkeep waits no longer", **key._asdict(), cause=outage)
@@ -234,44 +251,61 @@ class WorkQueue:
             self._policies.changed.set()
 
     def _find_outage(self, entry: _QueueEntry) -> str:
-        names = (name for name in (entry.item.key.repository or None, entry.item.source) if name is not None)
+        names = []
+        if entry.item.key.repository:
+            names.append(entry.item.key.repository)
+        # An empty source is the default repository.
+        if entry.item.source is not None:
+            names.append(entry.item.source)
         outages = (describe_outage(self._repositories.find_location(name), entry.started_s) for name in names)
         return next(filter(None, outages), "")
 
     def _retry_failed_work(self, repository: str) -> None:
-        """End the back-off of the work in a repository that may just have been repaired."""
+        """Retry all failed work on a repository immediately, because it may just have been repaired."""
         for key in list(self._failed):
             if repository and key.repository == repository and not self.is_running(key):
                 self.request(key.kind, repository)
 
     def _cancel_task(self, key: WorkKey) -> None:
-        # A second cancellation would interrupt the cleanup, such as the wait for the death of the archiver.
+        # A second cancellation would interrupt the task's cleanup, such as waiting for the archiver to exit.
         if (task := self._tasks.get(key)) and not task.cancelling():
             task.cancel()
 
     def _start_if_due(self, key: WorkKey) -> None:
-        if (entry := self._entries.get(key)) is None or key in self._tasks:
+        """Start an item if it was requested or its pause is over. Otherwise, set a timer for the end of the pause.
+
+        Does nothing if the item is already running. When its task finishes, this method is called again.
+        """
+        entry = self._entries.get(key)
+        if entry is None or key in self._tasks:
             return
         if entry.timer is not None:
             entry.timer.cancel()
-        # The work is also due if the clock was set back.
-        if not entry.is_requested and 0 <= (idle_ms := self._clock() - entry.ended_ms) < entry.pause_ms:
-            wait_s = (entry.pause_ms - idle_ms) / 1000
-            entry.timer = asyncio.get_running_loop().call_later(wait_s, self._start_if_due, key)
-            return
+        if not entry.is_requested:
+            idle_ms = self._clock() - entry.ended_ms
+            # A negative value means that the clock jumped backwards. Run the work in that case too.
+            if 0 <= idle_ms < entry.pause_ms:
+                wait_s = (entry.pause_ms - idle_ms) / 1000
+                entry.timer = asyncio.get_running_loop().call_later(wait_s, self._start_if_due, key)
+                return
 
         def start_next(_ended: object) -> None:
             del self._tasks[key]
             self._start_if_due(key)
 
-        log.debug("upkeep starts", **key._asdict(), is_requested=entry.is_requested, attempts=entry.attempts)
+        log.debug("upkeep started", **key._asdict(), is_requested=entry.is_requested, attempts=entry.attempts)
         entry.is_requested = False
         entry.started_s = time.monotonic()
-        # Any caller may request work. It must not run with that caller's rights, or in its share of the threads.
+        # Use an empty context, so that work requested during an RPC does not inherit the caller's rights or quota.
         self._tasks[key] = asyncio.create_task(self._run_item(entry), context=contextvars.Context())
         self._tasks[key].add_done_callback(start_next)
 
     async def _run_item(self, entry: _QueueEntry) -> None:
+        """Run an item once, choose the pause before its next run, and record the result.
+
+        A postponed attempt leaves the previous result unchanged. A failed probe, which is an extra attempt during
+        the backoff, updates the error message but not the failure count.
+        """
         item = entry.item
         failure = await self._attempt_item(entry)
         entry.attempts += 1
@@ -279,33 +313,40 @@ class WorkQueue:
         backoff_ms = item.retry.compute_backoff_ms(entry.attempts)
         if isinstance(failure, WorkPostponed):
             entry.pause_ms = min(backoff_ms, item.period_ms, item.probe_ms)
-            log.debug("upkeep is postponed", **item.key._asdict(), pause_ms=entry.pause_ms)
+            log.debug("upkeep postponed", **item.key._asdict(), pause_ms=entry.pause_ms)
             return
+
         error, reason = _describe_failure(failure)
         entry.pause_ms = min(backoff_ms, item.probe_ms) if error else item.period_ms
-        log.debug("upkeep has ended", **item.key._asdict(), error=error, pause_ms=entry.pause_ms)
+        log.debug("upkeep finished", **item.key._asdict(), error=error, pause_ms=entry.pause_ms)
         if error and self._is_probe(entry):
             self._failed[item.key] = self._failed[item.key]._replace(error=error, reason=reason)
             return
+
         entry.counted_ms = entry.ended_ms
         had_failed = item.key in self._failed
         self.record_result(item.key, error, reason)
-        # The next plan stores the result in any case.
-        with warn_on_error("the result of upkeep is not stored yet", QuiesceError, **item.key._asdict()):
+        # If this fails, the next planning round stores the result.
+        with warn_on_error("could not store the upkeep result yet", QuiesceError, **item.key._asdict()):
             if error or had_failed:
                 await self._store_results()
             if error and item.title:
                 await self._policies.add_events(item.key.policy, entry.ended_ms, [f"{item.title} failed: {error}"])
 
     def _is_probe(self, entry: _QueueEntry) -> bool:
-        """Return whether the last attempt was an extra one during a back-off: see `WorkItem.probe_ms`."""
+        """Return whether the last attempt was an extra one during a backoff; see `WorkItem.probe_ms`."""
         item = entry.item
         if item.probe_ms == math.inf or item.key not in self._failed:
             return False
-        return 0 <= entry.ended_ms - entry.counted_ms < item.retry.compute_backoff_ms(self._failed[item.key].failures)
+        backoff_ms = item.retry.compute_backoff_ms(self._failed[item.key].failures)
+        return 0 <= entry.ended_ms - entry.counted_ms < backoff_ms
 
     async def _attempt_item(self, entry: _QueueEntry) -> BaseException | None:
-        """Run the work once, and return its error. No error may end the coordinator, which makes the backups."""
+        """Run an item once, and return its exception, or None on success.
+
+        Even bugs are caught, because upkeep must not crash the coordinator and stop the backups. If errors have kept
+        postponing the work for MAX_POSTPONED_MS, the underlying error is returned instead of WorkPostponed.
+        """
         failure: BaseException | None = None
         try:
             await entry.item.run()
@@ -316,6 +357,7 @@ class WorkQueue:
             failure = bug
         finally:
             self.record_outage(entry.item.key, "")
+
         if not isinstance(failure, WorkPostponed) or failure.__cause__ is None:
             entry.postponed_since_ms = None
         elif entry.postponed_since_ms is None:
@@ -326,7 +368,7 @@ class WorkQueue:
 
     async def _store_results(self) -> None:
         async with self._store_lock:
-            # Compare with the cluster, so that a late write of an earlier leader does not stay.
+            # Compare with the stored value instead of a cache, to correct a late write from a previous leader.
             if (results := self._build_results()) != await self.load_results():
                 await self._store.store_single(results)
 
@@ -342,22 +384,24 @@ def _describe_failure(failure: BaseException | None) -> tuple[str, str]:
     """Return the message and the reason of an error. Both are empty for a success."""
     if isinstance(failure, QuiesceError):
         return failure.message(), failure.reason
-    return ("" if failure is None else repr(failure)), ""
+    if failure is None:
+        return "", ""
+    return repr(failure), ""
 
 
 async def run_periodically(
     check: Callable[[], Awaitable[float]], wake_event: asyncio.Event, retry_s: float, name: str
 ) -> None:
-    """Call `check` until cancelled. It returns the seconds until the next call, and `wake_event` ends the pause early.
+    """Call `check` repeatedly until cancelled. It returns the seconds to wait, and `wake_event` cuts the wait short.
 
-    A QuiesceError is logged with `name`, and the next call follows after `retry_s` seconds.
+    If `check` raises a QuiesceError, log the error under `name` and retry after `retry_s` seconds.
     """
     while True:
         wake_event.clear()
         try:
             wait_s = await check()
         except QuiesceError as error:
-            log.warning("the cluster cannot be used", by=name, error=error.message())
+            log.warning("upkeep cannot access the cluster", by=name, error=error.message())
             wait_s = retry_s
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):

@@ -1,8 +1,13 @@
-"""Checks that each repository can restore what the status says. It runs in the leading coordinator.
+"""Verifies that each repository can restore what the status claims (P19). Runs in the leading coordinator.
 
-A check computes the recovery window, which shows every missing object, and stores the result in the database `system`.
-Between two checks, new change files extend the window. After a check, a scrub reads the next part of the bytes, and a
-copy gets its lost objects again. A deletion by Quiesce leaves a note, so all other absent snapshots are reported.
+There are three work items per repository:
+
+* The check lists the repository and computes its recovery window, which reveals any missing object. It stores the
+  window and an inventory of the snapshots in the `system` database, where the health rules read them.
+* Between checks, the extension adds newly written change files to the window.
+* After a check, the scrub reads the next portion of the data, and repairs a copy from its source.
+
+Quiesce leaves a deletion marker when it deletes a snapshot. Any snapshot that disappears without one is reported.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 import structlog
@@ -42,7 +47,7 @@ from quiesce_coordinator.upkeep.queue import (
     postpone_on_error,
 )
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
-from quiesce_coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
+from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window, describe_timeline
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
@@ -56,36 +61,37 @@ from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger("check")
 
-# A check costs more for a long archive, so the pause grows by ten seconds for each group of change files.
+# Checking a long archive costs more, so the interval is ten seconds per group of change files, within these bounds.
 CHECK_INTERVAL_S = 600.0
 MAX_CHECK_INTERVAL_S = 1_800.0
 _PAUSE_PER_GROUP_S = 10.0
 _RETRY_S = 30.0
-# However often operators ask for the status, their checks take at most this part of the time.
+# Checks triggered by status requests may take at most this fraction of the time, however often operators ask.
 _MAX_REFRESH_SHARE = 0.1
-# If a backup that damage has started fails with all its retries, or is cancelled, the next one starts after this time.
+# If a backup triggered by damage fails all its retries or is cancelled, wait this long before starting another.
 _BACKUP_PAUSE_S = 600.0
 _MAX_EARLIER_WINDOWS = 3
-# The newest snapshots of each repository are watched.
+# Only the newest snapshots in each repository are tracked.
 MAX_WATCHED_SNAPSHOTS = 2_000
 
 
 class RepositoryInventory(msgspec.Struct, frozen=True):
-    """The snapshots that a repository had, and since when others are missing, in Unix milliseconds."""
+    """The snapshots that the last check found in a repository. Times are Unix milliseconds."""
 
     location: str
     repository_id: str
     present: list[str]
+    # When each snapshot that disappeared was first found missing, by snapshot id.
     missing: dict[str, int]
-    # The last snapshots of policies that are absent, for whatever reason. Their policies only look successful.
+    # Each policy's last snapshot, if it is absent for any reason. Such a policy only appears to be successful.
     lost: list[str] = []
     # The number of snapshots whose manifest is damaged, or that need a missing or damaged object.
     damaged: int = 0
-    # The ids of relatives that have run beside this cluster, until an operator accepts them.
+    # The ids of related clusters that ran in parallel with this one, and that no operator has accepted yet.
     strangers: list[str] = []
-    # The scrub has read the objects whose turn was before this time.
+    # The scrub has read all objects that were scheduled before this time.
     scrubbed_ms: int = 0
-    # How close the cluster's recent snapshots are to the largest possible size.
+    # The size of the cluster's recent snapshots, as a percentage of the maximum snapshot size.
     size_limit_percent: int = 0
 
 
@@ -96,43 +102,64 @@ _get_location = attrgetter("location")
 def update_inventory(
     inventory: RepositoryInventory, present_ids: Collection[str], deleted_ids: Collection[str], now_ms: int
 ) -> RepositoryInventory:
-    """Return the state after `inventory`. `deleted_ids` are snapshots that were deleted by Quiesce."""
+    """Update an inventory from a new listing. Snapshots that Quiesce deleted (`deleted_ids`) are not missing."""
     missing_ids = {*inventory.present, *inventory.missing}.difference(present_ids, deleted_ids)
     missing = {
         snapshot_id: inventory.missing.get(snapshot_id, now_ms)
         for snapshot_id in sorted(missing_ids)[-MAX_WATCHED_SNAPSHOTS:]
     }
-    # Ids begin with the time.
+    # Snapshot ids start with a timestamp, so this keeps the newest ones.
     return replace(inventory, present=sorted(present_ids)[-MAX_WATCHED_SNAPSHOTS:], missing=missing)
+
+
+class _ClusterHistory(NamedTuple):
+    """The cluster's own record of its history, which a repository's contents are compared with."""
+
+    lineage: Lineage
+    decisions: LineageDecisions
+    archive: ArchiveState | None
+
+    @property
+    def timeline_id(self) -> str:
+        return self.decisions.get_timeline_id(self.lineage.cluster_id)
+
+
+class _ScrubInput(NamedTuple):
+    """The results that a check passes on to the scrub."""
+
+    window: RecoveryWindow
+    inventory: RepositoryInventory
+    # The repositories that are copied to the checked one.
+    sources: list[RepositoryHandle]
 
 
 @dataclass(eq=False)
 class _Watch:
-    """What this process knows about one repository. Times in seconds are on the monotonic clock."""
+    """The in-memory state for one repository. Times in seconds are on the monotonic clock."""
 
     location: str
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     next_refresh_s: float = -math.inf
-    # With continuous backup: the cluster's timeline, the files that it still lacks, and what it must cover.
+    # The cluster's current timeline in this repository. Only set with continuous backup.
     timeline: Timeline | None = None
+    # The change files that have not been added to `timeline` yet.
     new_files: deque[ChangeFileHeader] = field(default_factory=lambda: deque(maxlen=GROUP_FILES))
-    promise: WindowPromise = WindowPromise()  # noqa: RUF009 - immutable
-    # The number of groups of change files.
+    requirement: WindowRequirement = WindowRequirement()  # noqa: RUF009 - immutable
+    # The archive size, in groups of change files.
     groups: float = 0
-    # What the last check has left for the scrub, with the repositories from which this one gets copies.
-    checked: tuple[RecoveryWindow, RepositoryInventory, list[RepositoryHandle]] | None = None
+    scrub_input: _ScrubInput | None = None
     scrubbed_ms: int = 0
 
 
 class RepositoryMonitor:
-    """Checks all repositories of the configuration.
+    """Checks and scrubs all configured repositories.
 
     Args:
-        context: the cluster and its repositories. The cluster learns the protection of each at the first check.
+        context: the cluster and its repositories. The first check records each repository's protection.
         queue: runs the checks.
-        start_backup: gets the name of a policy, and the reason for a backup.
-        throttle: limits all copies together.
-        scrub_period_ms: each byte in the repositories of policies is read once in this time. 0: never.
+        start_backup: starts a backup, given the policy name and a reason.
+        throttle: the bandwidth limit that all copies share.
+        scrub_period_ms: the scrub reads all data in the policies' repositories once per period. 0 disables it.
     """
 
     def __init__(
@@ -143,136 +170,200 @@ class RepositoryMonitor:
         throttle: Throttle,
         scrub_period_ms: int,
     ) -> None:
+        """Set up the periodic repository checks. `start_backup(policy_name, reason)` requests an extra backup."""
         client = context.client
+        # Stored in the cluster: each repository's snapshot list and recovery window, and the archiver's state.
         self._inventories = DocumentStore(client, define_json_class("Repository", RepositoryInventory, _get_location))
         self._windows = DocumentStore(client, define_json_class("Window", WindowState, _get_location))
         self._archives = ArchiveStateStore(client)
+
         self._context = context
         self._repositories = context.repositories
         self._queue = queue
         self._start_backup = start_backup
         self._throttle = throttle
         self._scrub_period_ms = scrub_period_ms
-        self._max_interval_s = min(MAX_CHECK_INTERVAL_S, scrub_period_ms / 4_000 or math.inf)
+        self._max_interval_s = MAX_CHECK_INTERVAL_S
+        if scrub_period_ms:
+            # The scrub only runs after a check, so check at least four times per scrub period.
+            self._max_interval_s = min(MAX_CHECK_INTERVAL_S, scrub_period_ms / 1000 / 4)
+
+        # The in-memory state of each repository's checks, by repository address.
         self._watches = {location: _Watch(location) for location in self._repositories.configured.values()}
-        self._missing: dict[str, dict[str, int]] = {}
-        # By policy: the cause of the last backup that this process has started, and when it may repeat that.
-        self._backups: dict[str, tuple[str, float]] = {}
+        # The snapshots that have disappeared: repository address -> snapshot id -> when the loss was detected.
+        self._missing_snapshots: dict[str, dict[str, int]] = {}
+        # Policy name -> (why this monitor last started a backup, monotonic time when that cause may start another).
+        self._last_backup_causes: dict[str, tuple[str, float]] = {}
 
     def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield the work for each repository. A check requests the scrub, and a new change file the extension."""
+        """Yield the check, the window extension and the scrub for each repository."""
         policy = find_continuous_policy(policies)
-        # Each change of the policy, and each of its backups, copies and deletions, is in its event log.
-        inputs = decisions, policy and (policy.spec, policy.copies, policy.events[-1:])
+        # Every change to the policy, and every backup, copy and deletion, adds an event and so triggers a check.
+        policy_inputs = (policy.spec, policy.copies, policy.events[-1:]) if policy else None
+        inputs = decisions, policy_inputs
         retry = RunRetry(max_ms=int(1000 * min(_RETRY_S, self._max_interval_s)))
         for location, watch in self._watches.items():
             period_ms = 1000 * min(max(CHECK_INTERVAL_S, watch.groups * _PAUSE_PER_GROUP_S), self._max_interval_s)
-            yield WorkItem(
-                WorkKey(WorkKind.CHECK, location), partial(self.check_repository, location), inputs, period_ms, retry
-            )
+            check = partial(self.check_repository, location)
+            yield WorkItem(WorkKey(WorkKind.CHECK, location), check, inputs, period_ms, retry)
             extend = partial(self._extend_window, watch)
             yield WorkItem(WorkKey(WorkKind.EXTEND_WINDOW, location), extend, retry=retry, roles=ARCHIVING_ROLES)
             yield WorkItem(WorkKey(WorkKind.SCRUB, location), partial(self._heal_and_scrub, watch))
 
     def add_file(self, location: str, header: ChangeFileHeader) -> None:
-        """Extend the window of a repository by a change file that was just stored there."""
+        """Extend a repository's recovery window with a change file that was just written to it."""
         self._watches[location].new_files.append(header)
         self._queue.request(WorkKind.EXTEND_WINDOW, location)
 
     async def refresh(self) -> None:
-        """Check now, as far as that is cheap, and wait for the result. The checks continue after a cancellation."""
+        """Check the repositories now, subject to a rate limit, and wait. Cancelling the wait does not stop them."""
         locations = [location for location, watch in self._watches.items() if time.monotonic() >= watch.next_refresh_s]
-        # A demoted cluster makes no checks, and only extends its windows.
-        keys = [WorkKey(kind, location) for location in locations for kind in (WorkKind.CHECK, WorkKind.EXTEND_WINDOW)]
+        keys = []
+        for location in locations:
+            keys.append(WorkKey(WorkKind.CHECK, location))
+            # A demoted cluster runs no checks, and only extends its windows.
+            keys.append(WorkKey(WorkKind.EXTEND_WINDOW, location))
         for key in keys:
             self._queue.request(key.kind, key.repository)
         await self._queue.wait_idle(keys)
 
     async def check_repository(self, location: str) -> None:
-        """Check one repository, and store the result. Raises its errors, or WorkPostponed if the cluster fails."""
-        async with (watch := self._watches[location]).lock:
+        """Check one repository and store the result. Repository errors are raised, and cluster errors postpone it."""
+        watch = self._watches[location]
+        async with watch.lock:
             began_s = time.monotonic()
             watch.next_refresh_s = math.inf
             watch.timeline = None
             try:
                 with postpone_on_error(unless=(RepositoryUnusable, RepositoryMissing, RepositoryBusy, DamagedObject)):
-                    # Read this first. If another coordinator stores snapshots meanwhile, the result is refused.
+                    # Read the inventory first, so that our write fails if another coordinator updates it meanwhile.
                     entry = await _load_document(self._inventories, location)
                     await self._check_window(watch, entry)
             except RepositoryMissing:
                 if entry is not None:
                     raise
-                # The first backup or copy creates the repository. Look again soon, without an alarm.
+                # The first backup or copy has not created the repository yet. Retry soon, without raising an alarm.
                 self._queue.record_result(WorkKey(WorkKind.CHECK, location))
                 raise WorkPostponed from None
             finally:
                 watch.next_refresh_s = began_s + (time.monotonic() - began_s) / _MAX_REFRESH_SHARE
 
     async def _check_window(self, watch: _Watch, entry: StoredDocument[RepositoryInventory] | None) -> None:
-        # These come before the repository, so that a snapshot which is published meanwhile does not count as lost.
-        policies = await self._context.policies.load_policies()
-        policies = [policy for policy in policies if watch.location in self._locate_all(policy)]
-        active = [policy for policy in policies if not policy.paused]
-        own = [policy for policy in policies if self._locate_all(policy)[0] == watch.location]
-        lineage = await self._context.lineage_checker.fetch_lineage()
-        decisions = await self._context.lineage_checker.load_decisions()
-        continuous = find_continuous_policy(policies)
-        archive = await self._archives.load_state()
-        timeline_id = decisions.get_timeline_id(lineage.cluster_id)
-        await self._repositories.known.load()
+        """Scan a repository, store its snapshot inventory and recovery window, and start any follow-up work.
 
-        def read_window(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, WindowPromise]:
+        The follow-up work is a new backup if the latest state cannot be restored, and the next step of the scrub.
+        `watch` is the repository's in-memory state. `entry` is the inventory that the previous check stored, if any.
+        """
+        # Read the policies before the repository, so that a snapshot published in between does not appear lost.
+        all_policies = await self._context.policies.load_policies()
+        policies = [policy for policy in all_policies if watch.location in self._list_locations(policy)]
+        continuous_policy = find_continuous_policy(policies)
+        history = await self._load_cluster_history()
+
+        def scan(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, WindowRequirement | None]:
             window = compute_window(repository)
-            window.get_timeline(timeline_id)
-            # Outlines are read at their first use, which must not happen in the event loop.
-            outlines = [timeline.outline for timeline in window.timelines.values() if policies]
+            # This adds an empty timeline to the window if the repository contains nothing of it yet.
+            window.get_timeline(history.timeline_id)
+            # An outline (the ranges and gaps of an archive) loads lazily. Load it here, off the event loop.
+            outlines = [timeline.outline for timeline in window.timelines.values()] if policies else []
             watch.groups = sum(len(outline.numbers) for outline in outlines) / GROUP_FILES
-            is_known = entry is not None and entry.value.repository_id == repository.id
-            before = entry.value if entry and is_known else RepositoryInventory(watch.location, repository.id, [], {})
-            present_ids = {manifest.snapshot_id for manifest in window.manifests} | window.damaged_manifests.keys()
-            # After the snapshots, because a deletion writes its note before it removes the snapshot.
-            absent_ids = {*before.present, *before.missing} - present_ids
-            deleted_ids = markers.find_deleted_snapshots(repository.objects, absent_ids) if absent_ids else ()
-            inventory = replace(
-                update_inventory(before, present_ids, deleted_ids, self._context.clock()),
-                lost=sorted({policy.last_snapshot_id for policy in own} - present_ids - {""}),
-                damaged=len(window.damaged_ids) + len(window.damaged_manifests),
-                strangers=sorted({other.cluster_id for other in decisions.list_strangers(window, lineage)})
-                if active
-                else [],
-                scrubbed_ms=watch.scrubbed_ms or before.scrubbed_ms or self._context.clock(),
-                size_limit_percent=_measure_size_limit_percent(window, lineage.cluster_id, own),
-            )
-            for snapshot_id in inventory.missing.keys() - before.missing.keys():
-                log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=watch.location)
+            inventory = self._build_inventory(watch, entry, window, policies, history)
+
             rule = LineageRule(window)
             if not all(policy.is_paused_since_restore for policy in policies):
-                with warn_on_error("a trial cluster is not recorded in the repository", QuiesceError):
-                    rule.record_trials(lineage.cluster_id)
-            return window, inventory, _describe_history(rule, lineage, timeline_id) if continuous else WindowPromise()
+                with warn_on_error("could not record a trial cluster in the repository", QuiesceError):
+                    rule.record_trials(history.lineage.cluster_id)
+            if continuous_policy is None:
+                return window, inventory, None
+            return window, inventory, _build_requirement(watch.location, rule, continuous_policy, history)
 
-        window, inventory, history = await self._context.get_repository(watch.location).run(read_window)
+        window, inventory, requirement = await self._context.get_repository(watch.location).run(scan)
+
         await self._repositories.known.store_protection(watch.location, window.repository.protection)
         await self._inventories.put(entry, inventory)
-        self._missing[watch.location] = inventory.missing
-        if continuous is not None:
-            watch.timeline = window.timelines[timeline_id]
-            watch.promise = _build_promise(watch.location, history, continuous, archive, decisions)
+        self._missing_snapshots[watch.location] = inventory.missing
+        if requirement is not None:
+            watch.timeline = window.timelines[history.timeline_id]
+            watch.requirement = requirement
             await self._store_window(watch)
+
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
-        for policy in own:
-            await self._back_up_if_needed(policy, unusable_ids, watch.timeline if policy is continuous else None)
+        for policy in self._select_direct_policies(policies, watch.location):
+            await self._back_up_if_needed(policy, unusable_ids, watch.timeline if policy is continuous_policy else None)
+        self._request_scrub(watch, window, inventory, policies)
+
+    async def _load_cluster_history(self) -> _ClusterHistory:
+        """Read what a repository scan needs from the cluster, and reload the repositories' expected protection."""
+        lineage = await self._context.lineage_checker.fetch_lineage()
+        decisions = await self._context.lineage_checker.load_decisions()
+        archive = await self._archives.load_state()
+        await self._repositories.known.load()
+        return _ClusterHistory(lineage, decisions, archive)
+
+    def _build_inventory(
+        self,
+        watch: _Watch,
+        entry: StoredDocument[RepositoryInventory] | None,
+        window: RecoveryWindow,
+        policies: Sequence[BackupPolicy],
+        history: _ClusterHistory,
+    ) -> RepositoryInventory:
+        """Compare the snapshots in `window` with the previous inventory, `entry`, and return the new inventory.
+
+        `policies` are the policies that use the repository. This reads the repository, so it must run in a thread.
+        """
+        repository = window.repository
+        if entry is not None and entry.value.repository_id == repository.id:
+            previous = entry.value
+        else:
+            previous = RepositoryInventory(watch.location, repository.id, present=[], missing={})
+
+        present_ids = {manifest.snapshot_id for manifest in window.manifests} | window.damaged_manifests.keys()
+        absent_ids = {*previous.present, *previous.missing} - present_ids
+        # Read the deletion markers after listing the snapshots, because a deletion writes its marker first.
+        deleted_ids = markers.find_deleted_snapshots(repository.objects, absent_ids) if absent_ids else ()
+        inventory = update_inventory(previous, present_ids, deleted_ids, self._context.clock())
+
+        parallel_cluster_ids: set[str] = set()
+        if any(not policy.paused for policy in policies):
+            snapshots = history.decisions.list_unaccepted_snapshots(window, history.lineage)
+            parallel_cluster_ids = {snapshot.cluster_id for snapshot in snapshots}
+        direct_policies = self._select_direct_policies(policies, watch.location)
+        last_snapshot_ids = {policy.last_snapshot_id for policy in direct_policies if policy.last_snapshot_id}
+        inventory = replace(
+            inventory,
+            lost=sorted(last_snapshot_ids - present_ids),
+            damaged=len(window.damaged_ids) + len(window.damaged_manifests),
+            strangers=sorted(parallel_cluster_ids),
+            scrubbed_ms=watch.scrubbed_ms or previous.scrubbed_ms or self._context.clock(),
+            size_limit_percent=_measure_size_limit_percent(window, history.lineage.cluster_id, direct_policies),
+        )
+
+        for snapshot_id in inventory.missing.keys() - previous.missing.keys():
+            log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=watch.location)
+        return inventory
+
+    def _request_scrub(
+        self, watch: _Watch, window: RecoveryWindow, inventory: RepositoryInventory, policies: Sequence[BackupPolicy]
+    ) -> None:
+        """Pass the results of a check to the scrub, if an active policy uses the repository."""
         scrub_key = WorkKey(WorkKind.SCRUB, watch.location)
+        active_policies = [policy for policy in policies if not policy.paused]
         if not policies:
-            # No later scrub could end the alarm.
+            # The repository will not be scrubbed again, so nothing else would clear the alarm of a failed scrub.
             self._queue.record_result(scrub_key)
-        elif active and not self._queue.is_running(scrub_key):
-            sources = {self._locate_all(policy)[0] for policy in active} - {watch.location, ""}
-            watch.checked = window, inventory, list(map(self._context.get_repository, sources))
+        elif active_policies and not self._queue.is_running(scrub_key):
+            locations = {self._list_locations(policy)[0] for policy in active_policies} - {watch.location, ""}
+            sources = [self._context.get_repository(location) for location in locations]
+            watch.scrub_input = _ScrubInput(window, inventory, sources)
             self._queue.request(WorkKind.SCRUB, watch.location)
 
-    def _locate_all(self, policy: BackupPolicy) -> list[str]:
-        """Return the addresses of the repositories of a policy. An unknown name gives an empty one."""
+    def _select_direct_policies(self, policies: Sequence[BackupPolicy], location: str) -> list[BackupPolicy]:
+        """Return the policies that back up directly to `location`, as opposed to copying to it."""
+        return [policy for policy in policies if self._list_locations(policy)[0] == location]
+
+    def _list_locations(self, policy: BackupPolicy) -> list[str]:
+        """Return the addresses of a policy's first repository and its copy targets, with "" for an unknown name."""
         return list(map(self._repositories.find_location, policy.repositories))
 
     async def _extend_window(self, watch: _Watch) -> None:
@@ -280,41 +371,37 @@ class RepositoryMonitor:
             with postpone_on_error():
                 if watch.timeline is None:
                     await self._load_timeline_if_demoted(watch)
-                await self._look_for_takeover(watch)
+                await self._check_for_takeover(watch)
                 await self._store_window(watch)
 
     async def _load_timeline_if_demoted(self, watch: _Watch) -> None:
         """Read the timeline of a demoted cluster from a repository.
 
-        Normally a check loads it, but a demoted cluster runs no checks. Its recovery window would never advance again
-        after a restart of the coordinator, or after a demotion that cancelled a running check.
+        Normally the repository check loads the timeline, but a demoted cluster runs no checks. Without this, its
+        recovery window would stop advancing after a coordinator restart, or if the demotion cancelled a running check.
         """
         context = self._context
         if (await context.client.admin.get_replication()).role != CLUSTER_ROLE_DEMOTED:
             return
         policy = find_continuous_policy(await context.policies.load_policies())
-        if policy is None or watch.location not in self._locate_all(policy):
+        if policy is None or watch.location not in self._list_locations(policy):
             return
-        archive = await self._archives.load_state()
-        lineage = await context.lineage_checker.fetch_lineage()
-        decisions = await context.lineage_checker.load_decisions()
-        timeline_id = decisions.get_timeline_id(lineage.cluster_id)
-        await self._repositories.known.load()
+        history = await self._load_cluster_history()
 
-        def read_timeline(repository: Repository) -> tuple[Timeline, WindowPromise]:
+        def read_timeline(repository: Repository) -> tuple[Timeline, WindowRequirement]:
             window = compute_window(repository)
-            timeline = window.get_timeline(timeline_id)
-            # The outline is read at its first use, which must not happen in the event loop.
+            timeline = window.get_timeline(history.timeline_id)
+            # The outline loads lazily. Load it in this thread, so that it never blocks the event loop.
             _ = timeline.outline
-            return timeline, _describe_history(LineageRule(window), lineage, timeline_id)
+            return timeline, _build_requirement(watch.location, LineageRule(window), policy, history)
 
-        watch.timeline, history = await context.get_repository(watch.location).run(read_timeline)
-        watch.promise = _build_promise(watch.location, history, policy, archive, decisions)
+        watch.timeline, watch.requirement = await context.get_repository(watch.location).run(read_timeline)
 
-    async def _look_for_takeover(self, watch: _Watch) -> None:
-        """End the window of a demoted cluster where its standby took over."""
+    async def _check_for_takeover(self, watch: _Watch) -> None:
+        """If this cluster is demoted and its standby was promoted, end the recovery window at the takeover."""
         client = self._context.client
-        if (timeline := watch.timeline) is None or watch.promise.end is not None:
+        timeline = watch.timeline
+        if timeline is None or watch.requirement.end is not None:
             return
 
         def find_end(repository: Repository) -> TimelineEnd | None:
@@ -322,123 +409,147 @@ class RepositoryMonitor:
 
         if (await client.admin.get_replication()).role == CLUSTER_ROLE_DEMOTED:
             end = await self._context.get_repository(watch.location).run(find_end)
-            watch.promise = watch.promise._replace(end=end)
+            watch.requirement = watch.requirement._replace(end=end)
 
     async def _store_window(self, watch: _Watch) -> None:
+        """Add the new change files to the timeline, then assess the recovery window and store it in the cluster."""
         if (timeline := watch.timeline) is None:
             return
         while watch.new_files:
             header = watch.new_files.popleft()
-            # A file with a known number was in the listing, unless the archive has lost all its files and begun again.
+            # The last check may already have listed this file. Compare the position too, because file numbers are
+            # reused if the archive lost all its files and started again.
             is_known = (
                 header.number in timeline.outline.numbers and header.span.until <= timeline.outline.spans[-1].until
             )
-            if header.cluster_id != timeline.id or not (is_known or timeline.add_file(header)):
+            if header.timeline_id != timeline.id or not (is_known or timeline.add_file(header)):
+                # The file does not simply extend the timeline, so the window must be recomputed.
                 self._queue.request(WorkKind.CHECK, watch.location)
+
         entry = await _load_document(self._windows, watch.location)
-        previous = entry.value if entry else WindowState(watch.location, 0)
-        await self._windows.put(entry, assess_window(previous, timeline, watch.promise))
+        previous = entry.value if entry else WindowState(watch.location, since_ms=0)
+        await self._windows.put(entry, assess_window(previous, timeline, watch.requirement))
 
     async def _back_up_if_needed(self, policy: BackupPolicy, unusable_ids: set[str], timeline: Timeline | None) -> None:
-        """Start a backup if the newest state cannot be restored: at first, after a gap, and after damage."""
+        """Start a backup if the latest state cannot be restored: initially, after a gap, or after damage."""
         name = policy.spec.name
         cause = timeline.explain_lost_end() if timeline else ""
         if policy.last_snapshot_id in unusable_ids:
             cause = f"snapshot {policy.last_snapshot_id} is missing or damaged"
         if not cause:
-            self._backups.pop(name, None)
+            self._last_backup_causes.pop(name, None)
         elif not (policy.paused or policy.backups.table.running):
-            last_cause, repeat_s = self._backups.get(name, ("", 0.0))
+            last_cause, repeat_s = self._last_backup_causes.get(name, ("", 0.0))
             if cause != last_cause or time.monotonic() >= repeat_s:
                 await self._start_backup(name, f"a snapshot is needed: {cause}")
-                self._backups[name] = cause, time.monotonic() + _BACKUP_PAUSE_S
+                self._last_backup_causes[name] = cause, time.monotonic() + _BACKUP_PAUSE_S
                 hit_failpoint("archive.backup")
 
     async def _heal_and_scrub(self, watch: _Watch) -> None:
-        """Read the bytes whose turn it is, and give a copy its lost objects. This may take minutes."""
-        if watch.checked is None:
+        """Scrub the next portion of a repository, and copy any lost objects again from its source repositories.
+
+        This uses the results of the preceding check, and can take minutes. If the scrub's findings changed or
+        something was repaired, it requests a new check to update the status.
+        """
+        if watch.scrub_input is None:
             raise WorkPostponed
-        (window, inventory, sources), watch.checked = watch.checked, None
+        window, inventory, sources = watch.scrub_input
+        watch.scrub_input = None
         repository = self._context.get_repository(watch.location)
-        has_holes = any(timeline.outline.lost_numbers for timeline in window.timelines.values())
+        has_lost_files = any(timeline.outline.lost_numbers for timeline in window.timelines.values())
+        needs_repair = has_lost_files or inventory.damaged or inventory.missing
+        interval = self._choose_scrub_interval(inventory.scrubbed_ms)
+
         has_changed = False
-        period_ms = self._scrub_period_ms
-        now_ms = self._context.clock()
-        # After a long pause or a jump of the clock, one period is enough.
-        since_ms = now_ms - min(now_ms - inventory.scrubbed_ms, period_ms)
-        until_ms = min(now_ms, since_ms + int(2_000 * self._max_interval_s))
         with stop_on_exit() as check_stopped:
             try:
-                if period_ms and abs(now_ms - since_ms) >= 500 * min(CHECK_INTERVAL_S, self._max_interval_s):
-                    scrub = partial(scrub_repository, window, since_ms, until_ms, period_ms, check_stopped)
+                if interval is not None:
+                    since_ms, until_ms = interval
+                    scrub = partial(scrub_repository, window, since_ms, until_ms, self._scrub_period_ms, check_stopped)
                     has_changed = await repository.run_blocking(scrub)
                     watch.scrubbed_ms = until_ms
-                for source in sources if has_holes or inventory.damaged or inventory.missing else ():
+                if not needs_repair:
+                    return
+                for source in sources:
                     original = await source.run(lambda opened: opened)
                     heal = partial(heal_copy, original, window, inventory.missing, check_stopped, self._throttle)
                     if count := await repository.run_blocking(heal, source=source):
                         log.warning(
-                            "a copy had lost objects, and is repaired", repository=watch.location, repairs=count
+                            "repaired a copy that had missing objects", repository=watch.location, repairs=count
                         )
                         has_changed = True
             finally:
                 if has_changed:
                     self._queue.request(WorkKind.CHECK, watch.location)
 
+    def _choose_scrub_interval(self, scrubbed_ms: int) -> tuple[int, int] | None:
+        """Return the start and end of the time interval to scrub next, or None if no scrub is due.
+
+        Each object is scheduled at a fixed time in the scrub period. The objects before `scrubbed_ms` are done.
+        """
+        now_ms = self._context.clock()
+        # After a long pause or a clock jump, going back one period is enough to cover every object.
+        since_ms = max(scrubbed_ms, now_ms - self._scrub_period_ms)
+        # One step covers between half a check interval and two check intervals.
+        min_step_ms = 1000 * min(CHECK_INTERVAL_S, self._max_interval_s) / 2
+        max_step_ms = int(2 * 1000 * self._max_interval_s)
+        if not self._scrub_period_ms or abs(now_ms - since_ms) < min_step_ms:
+            return None
+        return since_ms, min(now_ms, since_ms + max_step_ms)
+
     async def load_inventories(self) -> dict[str, RepositoryInventory]:
-        """Return what the leading coordinator has found, by the name of the repository."""
+        """Return the inventories that the leading coordinator stored, by repository name."""
         inventories = {entry.value.location: entry.value for entry in await self._inventories.load_all()}
-        self._missing = {location: inventory.missing for location, inventory in inventories.items()}
+        self._missing_snapshots = {location: inventory.missing for location, inventory in inventories.items()}
         return {
-            name: inventories.get(address) or RepositoryInventory(address, "", [], {})
+            name: inventories.get(address) or RepositoryInventory(address, repository_id="", present=[], missing={})
             for name, address in self._repositories.configured.items()
         }
 
     async def load_windows(self) -> dict[str, WindowState]:
-        """Return the windows that the leading coordinator has computed, by the name and by the address."""
+        """Return the stored recovery windows of the current archive, keyed by both repository name and address."""
         archive = await self._archives.load_state()
         states = (entry.value for entry in await self._windows.load_all())
-        windows = {state.location: state for state in states if state.since_ms == (archive.since_ms if archive else 0)}
+        since_ms = archive.since_ms if archive else 0
+        windows = {state.location: state for state in states if state.since_ms == since_ms}
         return windows | {
             name: windows[address] for name, address in self._repositories.configured.items() if address in windows
         }
 
     def list_missing(self, location: str, present_ids: Collection[str]) -> list[SnapshotSummary]:
-        """Return the missing snapshots of a repository, except `present_ids`, without asking the cluster."""
-        # With an address, a command would not ask the coordinator, and would need the repository's key.
+        """Return a repository's missing snapshots from the cache, except for the ones in `present_ids`."""
+        # Suggest the name. Given an address, the command would bypass the coordinator and need the repository key.
         name = self._repositories.get(location).name
         return [
             SnapshotSummary(id=snapshot_id, damage=_format_missing_message(snapshot_id, name, since_ms))
-            for snapshot_id, since_ms in self._missing.get(location, {}).items()
+            for snapshot_id, since_ms in self._missing_snapshots.get(location, {}).items()
             if snapshot_id not in present_ids
         ]
 
 
-def _describe_history(rule: LineageRule, lineage: Lineage, timeline_id: str) -> WindowPromise:
-    """Return the windows before the cluster's timeline, and where that timeline ends."""
-    statuses = (describe_timeline(timeline) for timeline in rule.list_history(lineage) if timeline.id != timeline_id)
-    earlier = [status for status in statuses if status.snapshot_id][:_MAX_EARLIER_WINDOWS]
-    return WindowPromise(earlier=earlier, end=rule.find_end(rule.window.get_timeline(timeline_id)))
-
-
-def _build_promise(
-    location: str,
-    history: WindowPromise,
-    policy: BackupPolicy,
-    archive: ArchiveState | None,
-    decisions: LineageDecisions,
-) -> WindowPromise:
-    """Complete the result of `_describe_history` with the period that the window in a repository must cover."""
-    return history._replace(
+def _build_requirement(
+    location: str, rule: LineageRule, policy: BackupPolicy, history: _ClusterHistory
+) -> WindowRequirement:
+    """Return what a repository's recovery window must cover. This reads the repository, so it must run in a thread."""
+    timelines = rule.list_history(history.lineage)
+    statuses = (describe_timeline(timeline) for timeline in timelines if timeline.id != history.timeline_id)
+    restorable = [status for status in statuses if status.snapshot_id]
+    archive = history.archive
+    return WindowRequirement(
         since_ms=archive.since_ms if archive else 0,
         window_ms=policy.spec.continuous_ms,
-        accepted=decisions.accepted_losses.get(location, WindowMark()),
+        accepted=history.decisions.accepted_losses.get(location, WindowMark()),
+        earlier=restorable[:_MAX_EARLIER_WINDOWS],
         has_begun=bool(archive and archive.progress),
+        end=rule.find_end(rule.window.get_timeline(history.timeline_id)),
     )
 
 
 def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policies: Sequence[BackupPolicy]) -> int:
-    """Return how close the cluster's newest snapshot, or the last one of a policy, is to the largest possible size."""
+    """Return the size of the largest recent snapshot as a percentage of the maximum snapshot size.
+
+    The recent snapshots are the cluster's newest one, and each policy's last one.
+    """
     manifests = [manifest for manifest in window.manifests if manifest.cluster_id == cluster_id]
     last_ids = {policy.last_snapshot_id for policy in policies}
     recent = [manifest for manifest in manifests if manifest is manifests[-1] or manifest.snapshot_id in last_ids]
@@ -452,6 +563,6 @@ async def _load_document(store: DocumentStore[Document], location: str) -> Store
 def _format_missing_message(snapshot_id: str, repository: str, since_ms: int) -> str:
     command = shlex.join(["quiesce", "snapshots", "delete", snapshot_id, "--force", "--repository", repository])
     return (
-        f"it has been missing since {format_time(since_ms)}, and Quiesce has not deleted it. Copy it back (see "
+        f"it has been missing since {format_time(since_ms)}, but Quiesce did not delete it. Copy it back (see "
         f"`quiesce repository copy --help`), or accept the loss with `{command}`"
     )

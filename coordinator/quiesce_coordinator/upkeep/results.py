@@ -1,4 +1,4 @@
-"""The kinds of upkeep, and the record of their last results. The leader writes it, and every coordinator reports it."""
+"""The kinds of upkeep and their latest results. The leader stores the results, and every coordinator reports them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
 
 
 class WorkKind(StrEnum):
-    """A kind of upkeep."""
+    """A kind of upkeep. The values are stored in the cluster."""
 
     ARCHIVE = "archive"
     COPY_SNAPSHOTS = "copy of snapshots"
@@ -31,13 +31,18 @@ class WorkKind(StrEnum):
     ANNOUNCE_PROMOTION = "promotion marker"
 
     @property
+    def description(self) -> str:
+        """The name that operators see. Unlike the stored value, it can be reworded."""
+        return "promotion check" if self is WorkKind.FENCE else self.value
+
+    @property
     def label(self) -> str:
-        """The kind as one word, for the subject of a condition and the label of a metric."""
-        return self.replace(" ", "-")
+        """The kind without spaces, for condition subjects and metric labels."""
+        return self.description.replace(" ", "-")
 
 
 class WorkKey(NamedTuple):
-    """Identifies a piece of upkeep. The work of a policy has the name of the repository, other work has its address."""
+    """Identifies a work item. `repository` is a name for policy and standby work, and an address for other work."""
 
     kind: WorkKind
     repository: str = ""
@@ -49,14 +54,14 @@ class WorkResult(NamedTuple):
 
     failures: int = 0
     error: str = ""
-    # The reason of that error, if it is a QuiesceError.
+    # The error's reason code, if it is a QuiesceError.
     reason: str = ""
-    # The work still runs, but its repository fails. `error` then says how.
+    # Set if the work is still running but is blocked by a repository outage, which `error` describes.
     is_waiting: bool = False
 
 
 class UpkeepResults(msgspec.Struct, frozen=True):
-    """The document with the results of all work that has failed since its last success, or waits for an outage."""
+    """The document that lists all work that failed since its last success, or that is blocked by an outage."""
 
     failed: tuple[tuple[WorkKey, WorkResult], ...] = ()
 
@@ -65,12 +70,13 @@ class UpkeepResults(msgspec.Struct, frozen=True):
         return max((result for key, result in self.failed if key in keys), default=WorkResult())
 
     def get_copy_result(self, policy: BackupPolicy, repository: str) -> WorkResult:
-        """Return the result of the copies to a repository, of both snapshots and change files."""
+        """Return the worse of the results for copying snapshots and copying change files to a repository."""
         kinds = WorkKind.COPY_SNAPSHOTS, WorkKind.COPY_CHANGES
         return self.get_worst(*(WorkKey(kind, repository, policy.spec.name) for kind in kinds))
 
     def has_alarm(self, policy: BackupPolicy) -> bool:
-        """Return whether all attempts of a backup, a drill or a copy have failed, with no success since."""
-        return any(map(policy.has_exhausted_retries, RunKind)) or any(
-            self.get_copy_result(policy, name).failures > policy.spec.schedule.retries for name in policy.spec.copy_to
-        )
+        """Return whether a backup, drill or copy has exhausted its retries and has not succeeded since."""
+        if any(policy.has_exhausted_retries(kind) for kind in RunKind):
+            return True
+        retries = policy.spec.schedule.retries
+        return any(self.get_copy_result(policy, name).failures > retries for name in policy.spec.copy_to)

@@ -1,8 +1,9 @@
-"""Starts the backups and the restore drills of policies when they are due, and records their results.
+"""Starts the policies' backups and restore drills when they are due, and records their results.
 
-A decision is written to the cluster before it is carried out, and it contains the id of the run. After a crash, a
-coordinator looks for that run, and starts it if it does not exist. The id is unique in the cluster, so two coordinators
-cannot start the same run.
+A "run" is one backup or drill of a policy. The policy's `Timetable` decides when to start or cancel one. The scheduler
+stores that decision in the cluster, together with the run's job id, before it acts. After a crash, the next coordinator
+looks up that job and starts it if it does not exist. Job ids are unique in the cluster, so two coordinators cannot
+start the same run.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from typing import NamedTuple
 
 import structlog
 
@@ -42,19 +44,27 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext, run_periodically
 
 log = structlog.get_logger("scheduler")
 
-# Maximum pause: another coordinator may have changed a policy, or a clock may have been set.
+# Check at least this often, because another coordinator may have changed a policy, or a clock may have been adjusted.
 MAX_PAUSE_S = 30.0
-# Pause if a run cannot start yet, or if the cluster does not answer.
+# The pause if a run cannot start yet or the cluster is unreachable.
 RETRY_PAUSE_S = 5.0
-# If the repository of a due backup takes longer to answer, the other policies go first.
+# If a repository takes longer than this to respond, the scheduler moves on to the other policies.
 _REPOSITORY_WAIT_S = 0.5
 PolicyEntry = StoredDocument[BackupPolicy]
 
 
-class Scheduler:
-    """Starts runs.
+class _RepositoryProbe(NamedTuple):
+    """The task that checks whether a repository responds before the backup `run_id` starts."""
 
-    `report_snapshot` gets the name of a policy and the id of its new snapshot. After a failure, the call is repeated.
+    run_id: str
+    task: asyncio.Task[RepositoryUnusable | None]
+
+
+class Scheduler:
+    """Starts the scheduled and manual runs of all policies.
+
+    `report_snapshot` is called with the policy name and the id of each new snapshot, possibly more than once.
+    Methods that return a float return the seconds until the next check is needed.
     """
 
     def __init__(self, context: UpkeepContext, jobs: JobManager, report_snapshot: Callable[[str, str], None]) -> None:
@@ -63,15 +73,15 @@ class Scheduler:
         self._clock = context.clock
         self._jobs = jobs
         self._report_snapshot = report_snapshot
-        # By policy and repository: the id of the last backup, and its call of `find_stall`.
-        self._probes: dict[tuple[str, str], tuple[str, asyncio.Task[RepositoryUnusable | None]]] = {}
+        # The latest probe, by policy name and repository address.
+        self._probes: dict[tuple[str, str], _RepositoryProbe] = {}
         self._wake_event = asyncio.Event()
-        # By policy: the monotonic time at which this coordinator last started its backup.
+        # When this coordinator last started each policy's backup, on the monotonic clock.
         self._started_s: dict[str, float] = {}
         jobs.add_end_listener(lambda _: self.wake())
 
     def wake(self) -> None:
-        """Check all policies now: a run has ended, or a policy was changed."""
+        """Trigger an immediate check of all policies, because a run finished or a policy changed."""
         self._wake_event.set()
 
     async def run(self) -> None:
@@ -83,34 +93,34 @@ class Scheduler:
         """Check every policy once. Return the seconds until the next check.
 
         Raises:
-            QuiesceError: the cluster does not answer.
+            QuiesceError: the cluster is unreachable.
         """
         wait_s = MAX_PAUSE_S
         entries = await self._policies.list_policies()
-        # Only one backup runs at a time, so policies take turns. Otherwise a policy whose backups are slow could be due
-        # again at the end of each of its runs, and the others would never start.
+        # Only one backup runs at a time, so begin with the policy that has waited longest. Otherwise, a policy with
+        # slow backups could be due again after each run and starve the others.
         for entry in sorted(entries, key=lambda entry: self._started_s.get(entry.value.spec.name, -math.inf)):
             for kind in RunKind:
                 try:
                     wait_s = min(wait_s, await self._check_policy(entry, kind))
                 except (StaleVersion, UnknownRecord):
-                    # Another request or coordinator has changed the policy, or it was deleted.
+                    # The policy was modified or deleted concurrently.
                     wait_s = min(wait_s, RETRY_PAUSE_S)
                     break
         return max(0.0, wait_s)
 
     def check_can_wake(self) -> None:
-        """Check that `wake` reaches the scheduler that runs. Another one would notice a changed policy only later.
+        """Check that `wake` would reach the active scheduler, so that a policy change takes effect immediately.
 
         Raises:
-            CoordinatorNotLeader: another coordinator leads, and should make the change.
+            CoordinatorNotLeader: another coordinator is the leader, and should make the change.
         """
         self._jobs.check_no_other_leader()
 
     async def start_manual_backup(self, policy_name: str, reason: str = "") -> BackupPolicy:
-        """Start a manual backup. If a backup of the policy is running, the new one waits for its end.
+        """Start a manual backup. If the policy is already running a backup, the new one is queued behind it.
 
-        `reason` goes into the event log of the policy.
+        `reason` is added to the policy's event log.
 
         Raises:
             UnknownPolicy: no policy has this name.
@@ -120,15 +130,17 @@ class Scheduler:
         now_ms = self._clock()
 
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
-            policy = policy.with_event(now_ms, reason) if reason else policy
-            return policy.apply_decisions(RunKind.BACKUP, *policy.backups.table.start_manual_run(now_ms), now_ms)
+            if reason:
+                policy = policy.with_event(now_ms, reason)
+            table, decisions = policy.backups.table.start_manual_run(now_ms)
+            return policy.apply_decisions(RunKind.BACKUP, table, decisions, now_ms)
 
         entry = await self._policies.update_policy(policy_name, add_manual_run)
         self.wake()
         return entry.value
 
     async def start_manual_drill(self, policy_name: str) -> str:
-        """Start a manual drill of a policy, and return its id.
+        """Record a manual restore drill in the policy, wake the scheduler to start it, and return the drill's id.
 
         Raises:
             UnknownPolicy: no policy has this name.
@@ -148,20 +160,23 @@ class Scheduler:
                     snapshot_id=f"of policy {policy_name}",
                     repository=self._repositories.get(policy.spec.repository).location,
                 )
-            return replace(policy, drills=drills).apply_decisions(
-                RunKind.DRILL, *drills.table.start_manual_run(now_ms), now_ms
-            )
+            table, decisions = drills.table.start_manual_run(now_ms)
+            return replace(policy, drills=drills).apply_decisions(RunKind.DRILL, table, decisions, now_ms)
 
         entry = await self._policies.update_policy(policy_name, add_manual_run)
         self.wake()
         return entry.value.drills.run_id if entry.value.drills else ""
 
     async def _check_policy(self, entry: PolicyEntry, kind: RunKind) -> float:
-        """Process the end of the current run, and start what is due. Return the seconds until the next check."""
+        """Record the result of a finished run, and start a run that is due. Return the seconds until the next check."""
         wait_s = MAX_PAUSE_S
-        if (runs := entry.value.get_runs(kind)) is not None and runs.table.running:
+        runs = entry.value.get_runs(kind)
+        if runs is not None and runs.table.running:
             wait_s = await self._check_current_run(entry, kind, runs.run_id)
-        if (runs := entry.value.get_runs(kind)) is None or not entry.value.is_scheduled(kind):
+
+        # Read the runs again, because each step updates `entry.value`.
+        runs = entry.value.get_runs(kind)
+        if runs is None or not entry.value.is_scheduled(kind):
             return wait_s
         schedule = entry.value.get_schedule(kind)
         table, decisions = runs.table.tick(schedule, self._clock())
@@ -174,7 +189,10 @@ class Scheduler:
     async def _apply_decisions(
         self, entry: PolicyEntry, kind: RunKind, table: Timetable, decisions: list[ScheduleDecision]
     ) -> float:
-        """Store decisions, and carry them out."""
+        """Store a policy's new timetable, then act on its decisions: cancel a run, log an alarm, or start a run.
+
+        Updates `entry.value`, and returns the seconds until the policy should be checked again.
+        """
         previous_runs = entry.value.get_runs(kind)
         await self._policies.compare_and_set(entry, entry.value.apply_decisions(kind, table, decisions, self._clock()))
         runs = entry.value.get_runs(kind)
@@ -186,21 +204,23 @@ class Scheduler:
                 runner.cancel(decision.reason)
             elif isinstance(decision, RaiseAlarm):
                 log.error(
-                    "runs of a policy fail repeatedly",
+                    "policy runs keep failing",
                     policy=name,
                     kind=kind,
                     failures=decision.failures,
                     error=runs.last_error,
                 )
-        # `running` is also set while a new run waits for the current one. Only a new id means that a run must start.
-        return (
-            await self._start_run(entry, kind)
-            if runs.table.running and runs.run_id != previous_runs.run_id
-            else MAX_PAUSE_S
-        )
+
+        # `running` is also set while a new run is queued behind the current one, so only a new id starts a run.
+        if runs.table.running and runs.run_id != previous_runs.run_id:
+            return await self._start_run(entry, kind)
+        return MAX_PAUSE_S
 
     async def _check_current_run(self, entry: PolicyEntry, kind: RunKind, run_id: str) -> float:
-        """Check the current run. Start it if it does not exist."""
+        """Look up the job of a policy's current backup or drill. Start it if missing, or record its result if finished.
+
+        Returns the seconds until the policy should be checked again.
+        """
         try:
             job = await self._jobs.find_job(run_id, JOB_KIND_BACKUP if kind is RunKind.BACKUP else JOB_KIND_DRILL)
         except QuiesceError as error:
@@ -209,20 +229,22 @@ class Scheduler:
             return await self._start_run(entry, kind)
         if is_running(job):
             return MAX_PAUSE_S
+
         is_cancelled = job.state == JOB_STATE_CANCELLED
         if is_cancelled and kind is RunKind.BACKUP:
             entry.value = entry.value.with_event(self._clock(), "the backup was cancelled")
             return await self._end_run(entry, kind)
         if job.state != JOB_STATE_SUCCEEDED:
             return await self._record_failure(entry, kind, build_job_error(job), interrupted=is_cancelled)
+
         policy = entry.value.with_runs(kind, last_success_ms=job.ended_ms, last_error="")
         outcome = "is verified"
         if kind is RunKind.BACKUP:
             outcome = "published"
-            # Before the record: if this coordinator dies in between, the next one repeats the heartbeat.
+            # Send the heartbeat before storing the result, so that a crash in between repeats it instead of losing it.
             self._report_snapshot(policy.spec.name, job.snapshot_id)
-            # The first repository may have changed since the backup began. If this coordinator does not know it, the
-            # next run fails. An error here would stop the other policies too.
+            # The policy's repository may have changed during the backup. An unknown name must not raise here, because
+            # that would stop the other policies too. It fails the next run instead.
             if job.repository == self._repositories.find_location(policy.spec.repository):
                 policy = replace(policy, last_snapshot_id=job.snapshot_id)
         entry.value = policy.with_event(self._clock(), f"snapshot {job.snapshot_id} {outcome}")
@@ -232,10 +254,9 @@ class Scheduler:
         self, entry: PolicyEntry, kind: RunKind, error: QuiesceError, *, interrupted: bool = False
     ) -> float:
         reason = error.message()
-        log.error("run of a policy failed", policy=entry.value.spec.name, kind=kind, error=reason)
-        entry.value = entry.value.with_runs(kind, last_error=reason).with_event(
-            self._clock(), f"the {kind} failed: {reason}"
-        )
+        log.error("policy run failed", policy=entry.value.spec.name, kind=kind, error=reason)
+        policy = entry.value.with_runs(kind, last_error=reason)
+        entry.value = policy.with_event(self._clock(), f"the {kind} failed: {reason}")
         return await self._end_run(entry, kind, failed=not interrupted, interrupted=interrupted)
 
     async def _end_run(
@@ -247,7 +268,7 @@ class Scheduler:
         failed: bool = False,
         interrupted: bool = False,
     ) -> float:
-        """Enter the end of the current run into the timetable. An interrupted drill is repeated."""
+        """Record the end of the current run in the timetable. An interrupted drill is rescheduled."""
         runs = entry.value.get_runs(kind)
         schedule = entry.value.get_schedule(kind)
         now_ms = self._clock()
@@ -259,29 +280,46 @@ class Scheduler:
         return await self._apply_decisions(entry, kind, table, decisions)
 
     async def _start_run(self, entry: PolicyEntry, kind: RunKind) -> float:
-        """Start the run whose id is stored in the policy."""
+        """Start the backup or drill whose id is stored in the policy. Return the seconds until the next check.
+
+        If another job or a temporary error blocks the start, the run stays pending and is tried again soon. Any other
+        error is recorded as a failed run.
+        """
         policy = entry.value
         if kind is RunKind.DRILL and not policy.last_snapshot_id:
             # There is no snapshot to verify, but nothing has failed either.
             entry.value = policy.with_event(self._clock(), "no restore drill: the policy has no snapshot yet")
             return await self._end_run(entry, kind)
+
         try:
-            await (self._start_backup(policy) if kind is RunKind.BACKUP else self._start_drill(policy))
+            if kind is RunKind.BACKUP:
+                await self._start_backup(policy)
+            else:
+                await self._start_drill(policy)
         except DuplicateKey:
             # Another coordinator has started this run.
             return RETRY_PAUSE_S
         except QuiesceError as error:
             if not is_error(error, LeaseInUse, reasons.drill_running) and not error.retryable:
                 return await self._record_failure(entry, kind, error)
-            # Name the owner of the lease, but not its step. The text then stays the same and is recorded once.
-            reason = f"for {error.fields['owner']}" if isinstance(error, LeaseInUse) else f"to begin: {error.message()}"
-            waiting = policy.with_event(self._clock(), f"the {kind} waits {reason}")
+            if isinstance(error, LeaseInUse):
+                # Omit the owner's current step, so that the text stays the same and is recorded only once.
+                event = f"the {kind} is waiting for {error.fields['owner']}"
+            else:
+                event = f"the {kind} is waiting to start: {error.message()}"
+            waiting = policy.with_event(self._clock(), event)
+            # `with_event` returns the same object for a repeated event, which saves a write.
             if waiting is not policy:
                 await self._policies.compare_and_set(entry, waiting)
             return RETRY_PAUSE_S
         return MAX_PAUSE_S
 
     async def _start_backup(self, policy: BackupPolicy) -> None:
+        """Start the job for a policy's pending backup, once a probe of its repository has finished.
+
+        While the probe is running, do nothing: it wakes the scheduler when it is done. If the repository turns out
+        to be unresponsive, the job is stored as already failed.
+        """
         spec = policy.spec
         request = CreateBackupRequest(
             repository=spec.repository,
@@ -294,6 +332,7 @@ class Scheduler:
         probe = await self._probe_repository(policy)
         if not probe.done():
             return
+
         job = build_backup_job(request)
         job.id = runs.run_id
         job.policy = spec.name
@@ -306,16 +345,20 @@ class Scheduler:
             self.wake()
 
     async def _probe_repository(self, policy: BackupPolicy) -> asyncio.Task[RepositoryUnusable | None]:
-        """Ask the repository once before each backup. A job that waits for it would delay all other backups."""
+        """Return the repository probe for the policy's pending backup, starting it if necessary.
+
+        Only one backup runs at a time, so a job that waited for a hung repository would delay all other backups.
+        """
         repository = self._repositories.get(policy.spec.repository)
         key = (policy.spec.name, repository.location)
         run_id = policy.backups.run_id
-        if key not in self._probes or self._probes[key][0] != run_id:
-            probe = asyncio.create_task(repository.find_stall())
-            self._probes[key] = run_id, probe
-            if not (await asyncio.wait([probe], timeout=_REPOSITORY_WAIT_S))[0]:
-                probe.add_done_callback(lambda _: self.wake())
-        return self._probes[key][1]
+        if key not in self._probes or self._probes[key].run_id != run_id:
+            task = asyncio.create_task(repository.find_stall())
+            self._probes[key] = _RepositoryProbe(run_id, task)
+            done, _pending = await asyncio.wait([task], timeout=_REPOSITORY_WAIT_S)
+            if not done:
+                task.add_done_callback(lambda _: self.wake())
+        return self._probes[key].task
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
         spec = policy.spec

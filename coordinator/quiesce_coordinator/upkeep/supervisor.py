@@ -1,6 +1,7 @@
-"""Makes the cluster do what the policy with continuous backup says. It is one item of the work queue.
+"""Supervises continuous backup, as a single item in the work queue.
 
-Each run turns the change log on or off, and runs one archiver to its end. The queue then starts the next run.
+Each run enables or disables the cluster's change log to match the policies, and runs one archiver process until it
+exits. The queue then starts the next run. Meanwhile, the supervisor passes the archiver's progress on to the cluster.
 """
 
 from __future__ import annotations
@@ -51,12 +52,12 @@ from quiesce_core.daemon.children import Child, ChildFailed, run_child
 log = structlog.get_logger("archive")
 
 _KEY = WorkKey(WorkKind.ARCHIVE)
-# The pause before an archiver is started again. It doubles as long as no archiver writes a file.
+# The backoff before restarting the archiver. It keeps doubling until an archiver writes a file.
 _RESTART = RunRetry(first_ms=250, max_ms=8_000)
-# Without an archiver, a run repeats after this time, because a failed request may have left the change log on.
+# Without an archiver, the work still runs at this interval, because a failed request may have left the change log on.
 _IDLE_PERIOD_MS = 5_000
 _RETRY_S = 2.0
-# The state is written after each change, and after this time. So a late write of an earlier leader does not stay.
+# Rewrite the state at least this often, to correct a late write from a previous leader.
 _MAX_PUBLISH_PAUSE_S = 60.0
 # An archiver reports every five seconds.
 _SILENCE_S = 30.0
@@ -64,7 +65,7 @@ _SILENCE_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class ArchiverSettings:
-    """The addresses of the nodes, a directory for the archiver, and the maximum time of a small request."""
+    """The node addresses, the archiver's working directory, and the timeout for a small repository operation."""
 
     cluster: Sequence[str]
     directory: Path
@@ -72,7 +73,7 @@ class ArchiverSettings:
 
 
 class ArchiveSupervisor:
-    """Runs continuous backup. `monitor` gets the new change files."""
+    """Runs continuous backup, and notifies `monitor` of each new change file."""
 
     def __init__(
         self,
@@ -82,6 +83,7 @@ class ArchiveSupervisor:
         monitor: RepositoryMonitor,
         settings: ArchiverSettings,
     ) -> None:
+        """Set up an idle supervisor for the archiver, the child process that copies changes to a repository."""
         self._context = context
         self._client = context.client
         self._queue = queue
@@ -89,35 +91,46 @@ class ArchiveSupervisor:
         self._monitor = monitor
         self._settings = settings
         self._states = ArchiveStateStore(context.client)
-        # A request must not turn the change log on between "no policy needs it" and turning it off.
+        # Prevents a request from enabling the change log after we found it unneeded, but before we disable it.
         self._switch_lock = asyncio.Lock()
-        # The newest state, and the last one that the cluster has confirmed.
-        self._state = ArchiveState("", "", 0)
+
+        # The archive's identity and progress. This is a placeholder until the stored state is loaded.
+        self._state = ArchiveState(cluster_id="", location="", since_ms=0)
+        # The last value of `_state` that was successfully stored in the cluster.
         self._stored_state: ArchiveState | None = None
+        # Wakes the task that publishes `_state`.
         self._state_changed = asyncio.Event()
         self._is_repository_checked = False
-        # The last position of the running archiver, and the last one that the cluster has got.
+        # The last position that the running archiver wrote.
         self._written: ChangePosition | None = None
+        # The last position that was reported to the cluster as archived.
         self._reported: ChangePosition | None = None
+        # Whether the node clocks lag this coordinator's clock by more than the tolerance.
         self._are_nodes_behind = False
 
     def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
-        """Yield the archiver. A pause, another repository or another timeline ends the one that runs."""
+        """Yield the archiver's work item. A pause, or a new repository or timeline, stops the running archiver."""
         policy = find_continuous_policy(policies)
-        inputs = policy and (policy.spec.repository, policy.paused, decisions.timeline)
+        inputs = (policy.spec.repository, policy.paused, decisions.timeline) if policy else None
         yield WorkItem(
-            _KEY, self._follow_policy, inputs, _IDLE_PERIOD_MS, _RESTART, is_endless=True, roles=ARCHIVING_ROLES
+            _KEY,
+            self._follow_policy,
+            inputs,
+            period_ms=_IDLE_PERIOD_MS,
+            retry=_RESTART,
+            is_endless=True,
+            roles=ARCHIVING_ROLES,
         )
 
     @contextlib.asynccontextmanager
     async def admit_policy(self, spec: PolicySpec) -> AsyncIterator[None]:
-        """Turn the change log on if a policy needs it. The block stores the policy.
+        """Enable the change log if a policy uses continuous backup. The caller stores the policy inside the block.
 
-        So each write after the answer to the request is in the change log.
+        Enabling it first guarantees that the change log captures every write made after the request returns.
 
         Raises:
             ContinuousPolicyExists: another policy has continuous backup.
-            CoordinatorNotLeader: another coordinator leads.
+            CoordinatorNotLeader: another coordinator is the leader.
         """
         if not spec.continuous_ms:
             yield
@@ -128,7 +141,7 @@ class ArchiveSupervisor:
             if other is not None and other.spec.name != spec.name:
                 raise reasons.continuous_policy_exists(policy=other.spec.name)
             if other is None:
-                # The document comes first. If this process dies, the next one turns the change log off.
+                # Store the archive state first. After a crash, it tells the next leader to disable the change log.
                 await self._load_or_begin_state(spec)
                 await self._client.admin.set_change_log(enabled=True)
                 hit_failpoint("archive.enabled")
@@ -138,32 +151,42 @@ class ArchiveSupervisor:
         return find_continuous_policy(await self._context.policies.load_policies())
 
     async def _follow_policy(self) -> None:
+        """Run one archiver for the continuous backup policy, while a background task publishes its progress.
+
+        If there is no such policy, disable the change log. If the policy is paused, do nothing. When the archiver
+        exits cleanly, raise WorkPostponed so that the work queue starts the next one.
+        """
         async with self._switch_lock:
             with postpone_on_error():
-                if (policy := await self._load_policy()) is None:
+                policy = await self._load_policy()
+                if policy is None:
                     await self._turn_off()
-                # A pause leaves the change log as it is. So a short one leaves no gap, and a restore has no cost.
+                # Pausing leaves the change log as it is, so that a short pause causes no gap, and a restored cluster
+                # (whose policies start paused) does not pay for a change log.
                 if policy is None or policy.paused:
                     self._stored_state = None
                     return
                 state = await self._load_or_begin_state(policy.spec)
+
         if state != self._stored_state:
-            # This is another archive, or another coordinator has continued it.
-            self._state = self._stored_state = state
+            # This is a new archive, or another coordinator has written to it since our last run.
+            self._state = state
+            self._stored_state = state
             self._is_repository_checked = False
             self._reported = None
-        # If the cluster is slow, the archiver does not wait for it.
+
+        # Publish in a separate task, so that a slow cluster does not hold up the archiver.
         publisher = asyncio.create_task(run_periodically(self._publish_state, self._state_changed, _RETRY_S, "archive"))
         try:
             await self._run_archiver()
         finally:
             publisher.cancel()
-        # Only a new file shows that the error of a previous archiver is over.
+        # A clean exit is not a success. Keep the last error until the next archiver writes a file.
         raise WorkPostponed
 
     async def _turn_off(self) -> None:
         entries = await self._states.load_all()
-        # Without the document, no coordinator has turned the change log on. But a promotion may have.
+        # Without an archive state, no coordinator enabled the change log. But a promotion also enables it.
         if not entries and not await self._has_change_log_of_promotion():
             return
         self._leadership.check_is_leader()
@@ -192,22 +215,28 @@ class ArchiveSupervisor:
         return state
 
     async def _run_archiver(self) -> None:
-        """Run one archiver to its end. It is dead afterwards."""
+        """Enable the change log, validate the repository, and run one archiver process until it exits.
+
+        If the archiver finds that the archive has diverged from the cluster, record that, which blocks all backups.
+        """
         self._leadership.check_is_leader()
         repository = self._context.get_repository(self._state.location)
-        # If the repository is away, the changes must already be collected.
+        # Enable the change log first, so that changes are retained even while the repository is unreachable.
         await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
         if await self._context.lineage_checker.fetch_timeline_id() != self._state.timeline_id:
+            # The loaded state belongs to a timeline that the cluster is no longer on.
             return
+
         await self._context.repositories.known.load()
         if not self._is_repository_checked:
-            # Threads that hang cannot be killed, so later attempts leave the repository to the child.
+            # Validate only once. A hung thread cannot be killed, so later runs leave repository access to the child.
             repository.check_not_stalled()
-            # A known repository that is missing may only wait for its mount.
+            # Never recreate a known repository, because its file system may just not be mounted yet.
             is_new = not repository.expected_protection.id
             await repository.check_writable(create=is_new)
             await self._context.lineage_checker.check_lineage_conflicts(repository)
             self._is_repository_checked = True
+
         task = self._build_task(await fetch_change_log(self._client))
         try:
             with ScratchDirectory(self._settings.directory).allocate() as directory:
@@ -220,7 +249,7 @@ class ArchiveSupervisor:
             raise
 
     async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:
-        """Send a command, and compare the time that the nodes give it with the clock of this machine."""
+        """Await a command, and use the timestamp in its response to detect whether the node clocks are behind ours."""
         sent_ms = clock_ms()
         change_log = await command
         self._are_nodes_behind = min(sent_ms, clock_ms()) - change_log.time_ms > CLOCK_TOLERANCE_MS
@@ -240,7 +269,7 @@ class ArchiveSupervisor:
         )
 
     async def _read_reports(self, child: Child[ArchiverReport]) -> None:
-        """Follow an archiver until it ends, or needs another task."""
+        """Handle the archiver's reports until it exits, or until it must restart because `are_nodes_behind` changed."""
         were_nodes_behind = self._are_nodes_behind
         try:
             async for report in child:
@@ -248,7 +277,7 @@ class ArchiveSupervisor:
                 if self._are_nodes_behind != were_nodes_behind:
                     return
         finally:
-            # A cluster that was set back must not get a position of its lost log.
+            # The cluster may have been rolled back, and must not be sent a position from the log that it lost.
             self._written = None
 
     def _handle_report(self, report: ArchiverReport) -> None:
@@ -260,7 +289,7 @@ class ArchiveSupervisor:
         if report.progress is None:
             return
         if self._written is None:
-            # The previous archiver may have ended because files were lost.
+            # This is the archiver's first file. Its predecessor may have exited because files were lost.
             self._queue.request(WorkKind.CHECK)
         self._written = report.progress.end.position
         if report.progress != self._state.progress or self._written != self._reported:
@@ -268,6 +297,7 @@ class ArchiveSupervisor:
             self._state_changed.set()
 
     async def _publish_state(self) -> float:
+        """Report the archived position to the nodes and store the state. Return the seconds until the next call."""
         self._leadership.check_is_leader()
         state = self._state
         position = self._written

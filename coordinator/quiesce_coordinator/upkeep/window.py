@@ -1,4 +1,12 @@
-"""Compares the recovery window of one repository with its policy, and describes it for the status. Pure."""
+"""Compares a repository's recovery window with what its policy requires, and describes it for the status.
+
+A window can be shorter than required for two reasons: continuous backup was enabled only recently, or data was lost.
+The repository alone cannot tell these apart. Each assessment therefore stores a baseline: the point where the window
+started when it was last healthy. If the start moves past the baseline while the window is too short, data was lost.
+
+A "span" is a stretch of the archive, and a "range" is what one snapshot can restore; see `Timeline`. This module does
+no I/O once the timeline's outline is loaded.
+"""
 
 from __future__ import annotations
 
@@ -14,28 +22,35 @@ from quiesce_coordinator.repositories.lineage import WindowMark
 from quiesce_core.repository.archive.archive_format import MINUTE_MS
 from quiesce_core.repository.archive.lineage_rule import TimelineEnd
 from quiesce_core.repository.archive.outline import ArchiveOutline
-from quiesce_core.repository.archive.window import Period, Timeline
+from quiesce_core.repository.archive.window import Period, RecoveryRange, Timeline
 
-# The state is stored with each change file, so it must stay small. These are the newest ones.
+
+class _HistogramScale(NamedTuple):
+    """The length and the number of intervals in a histogram of changes over time."""
+
+    interval_minutes: int
+    intervals: int
+
+
+# The state is stored after every change file, so it includes only the newest periods and snapshots to stay small.
 _MAX_PERIODS = 40
 _MAX_SNAPSHOTS = 100
-# The intervals of the histograms of the last hour and the last day: their length in minutes, and their number.
-_HOUR_SCALE = (1, 60)
-_DAY_SCALE = (15, 96)
+_HOUR_SCALE = _HistogramScale(interval_minutes=1, intervals=60)
+_DAY_SCALE = _HistogramScale(interval_minutes=15, intervals=96)
 _ARCHIVE_INTERVALS = 96
 
 
 class WindowState(msgspec.Struct, frozen=True):
-    """The document about the window in one repository. The leading coordinator writes it, and each one reports it.
+    """The assessment of one repository's recovery window. The leader stores it, and every coordinator reports it.
 
     Args:
-        location: the address of the repository.
-        since_ms: that of the `ArchiveState`. Another value means that continuous backup has begun again.
+        location: the repository address.
+        since_ms: copied from `ArchiveState`. If the two differ, continuous backup was restarted and this is obsolete.
         status: an encoded `ArchiveStatus`, without the lag.
-        promised_start: where the window began when it was last whole. This tells a loss from a young window.
-        needs_snapshot: the newest changes cannot be restored.
-        gap: the newest gap of the archive that makes the window shorter than the policy says.
-        loss: without such a gap, other times that the window has lost.
+        promised_start: the baseline, which is where the window started when it was last healthy.
+        needs_snapshot: whether the latest changes cannot be restored.
+        gap: the newest gap in the archive, if a gap makes the window shorter than the policy requires.
+        loss: a period that cannot be restored for another reason. Never set together with `gap`.
     """
 
     location: str
@@ -47,75 +62,150 @@ class WindowState(msgspec.Struct, frozen=True):
     loss: Period | None = None
 
 
-class WindowPromise(NamedTuple):
-    """What a window is compared with: a policy that has asked for `window_ms` since `since_ms`."""
+class WindowRequirement(NamedTuple):
+    """What a recovery window should cover: a policy has required a length of `window_ms` since `since_ms`."""
 
     since_ms: int = 0
     window_ms: int = 0
-    # An operator has accepted the losses up to here.
+    # An operator accepted all losses up to this point.
     accepted: WindowMark = WindowMark()
-    # The windows of earlier timelines, which the status shows too.
+    # The windows of earlier timelines, which the status also shows.
     earlier: Sequence[ArchiveStatus] = ()
-    # False until the archiver has written a file. The archive may still end where continuous backup was turned off.
+    # False until the archiver writes a file. Until then, the archive may end where continuous backup was turned off.
     has_begun: bool = True
     # Set if a standby has replaced this cluster.
     end: TimelineEnd | None = None
 
 
-def assess_window(previous: WindowState, timeline: Timeline, promise: WindowPromise) -> WindowState:
-    """Return the state that follows `previous`."""
-    since_ms, window_ms, accepted, earlier, has_begun, end = promise
-    spans = timeline.outline.spans
-    promised = previous.promised_start if previous.since_ms == since_ms else None
-    # The archive reaches a new snapshot some seconds later. Until then, the range before it counts.
-    based = [part for part in timeline.ranges if part.span]
-    unbroken = timeline.list_joined_ranges(based[-1]) if based and based[-1].span is spans[-1] else []
-    gap = loss = None
-    if unbroken:
-        start = WindowMark(unbroken[0].start.log_index, unbroken[0].start_ms)
-        is_whole = promised is None or start.index <= max(promised.index, accepted.index)
-        if has_begun and (is_whole or timeline.measure_ms(unbroken) >= window_ms):
-            promised = start
-        oldest_ms = max(spans[-1].until_ms - window_ms, accepted.time_ms)
-        loss = max(
-            (gap for gap in timeline.list_clock_gaps(with_downtime=False) if gap.end_ms > oldest_ms), default=None
-        )
-    if promised and not (unbroken and unbroken[0].start.log_index == promised.index):
-        end_ms = unbroken[0].start_ms if unbroken else max(timeline.list_times_ms(), default=promised.time_ms)
-        loss = Period(promised.time_ms, end_ms, "a snapshot or the change files were deleted or damaged")
-        if any(span.until.log_index >= promised.index for span in timeline.outline.gaps):
-            gap = max(timeline.list_gaps())
-            loss = None
-    status = describe_timeline(timeline if end is None else timeline.end_at(end.takeover, end.successor_id))
-    status.earlier.extend(earlier)
-    return WindowState(previous.location, since_ms, status.SerializeToString(), promised, not unbroken, gap, loss)
+def assess_window(previous: WindowState, timeline: Timeline, requirement: WindowRequirement) -> WindowState:
+    """Compare a timeline's recovery window with the previous assessment, and report any period that was lost.
 
+    The "current ranges" are the part of the window that is restorable without a break up to the end of the archive.
+    The baseline is where they started when the window was last healthy. It follows their start as long as nothing
+    required is lost, so a baseline that stays behind indicates a loss.
+    """
+    current_ranges = _list_current_ranges(timeline)
+    start = None
+    if current_ranges:
+        start = WindowMark(current_ranges[0].start.log_index, current_ranges[0].start_ms)
 
-def describe_timeline(timeline: Timeline) -> ArchiveStatus:
-    """Return what a timeline can restore, for the status and the page."""
-    status = ArchiveStatus(
-        periods=[ArchivePeriod(**msgspec.structs.asdict(period)) for period in timeline.list_periods()[-_MAX_PERIODS:]],
-        snapshots_ms=[part.start_ms for part in timeline.ranges[-_MAX_SNAPSHOTS:]],
-        successor_id=timeline.successor_id,
+    # Restarting continuous backup discards the baseline.
+    baseline = previous.promised_start if previous.since_ms == requirement.since_ms else None
+    if _can_move_baseline(baseline, timeline, current_ranges, requirement):
+        baseline = start
+
+    gap = None
+    loss = None
+    if baseline is not None and (start is None or start.index != baseline.index):
+        gap = _find_archive_gap(timeline, baseline)
+        if gap is None:
+            loss = _describe_lost_period(timeline, baseline, start)
+    elif current_ranges:
+        loss = _find_clock_gap(timeline, requirement)
+
+    return WindowState(
+        location=previous.location,
+        since_ms=requirement.since_ms,
+        status=_build_status(timeline, requirement).SerializeToString(),
+        promised_start=baseline,
+        needs_snapshot=not current_ranges,
+        gap=gap,
+        loss=loss,
     )
-    if ranges := timeline.outline.ranges:
-        status.archived.CopyFrom(ranges[-1].until.to_message())
-        hours = (ranges[-1].until_ms - ranges[0].after_ms) / (60 * MINUTE_MS)
-        archive_scale = 60 * max(math.ceil(hours / (_ARCHIVE_INTERVALS - 1)), 1), _ARCHIVE_INTERVALS
-        status.histograms.extend(
-            _build_histogram(timeline.outline, *scale) for scale in (_HOUR_SCALE, _DAY_SCALE, archive_scale)
-        )
-    if last := next((part for part in reversed(timeline.ranges) if part.span), None):
-        status.restorable.CopyFrom(last.end.to_message())
-        status.cluster_id = last.snapshot.cluster_id
-        status.snapshot_id = last.snapshot.snapshot_id
+
+
+def _list_current_ranges(timeline: Timeline) -> list[RecoveryRange]:
+    """Return the contiguous ranges that reach the end of the archive. Empty if the end cannot be restored."""
+    # Ignore snapshots that the archive does not cover. It reaches a new snapshot only after a few seconds.
+    archived_ranges = [recovery_range for recovery_range in timeline.ranges if recovery_range.span]
+    if not archived_ranges or archived_ranges[-1].span is not timeline.outline.spans[-1]:
+        return []
+    return timeline.list_joined_ranges(archived_ranges[-1])
+
+
+def _can_move_baseline(
+    baseline: WindowMark | None,
+    timeline: Timeline,
+    current_ranges: Sequence[RecoveryRange],
+    requirement: WindowRequirement,
+) -> bool:
+    """Return whether the window is healthy, so that the start of `current_ranges` can become the new baseline."""
+    if not current_ranges or not requirement.has_begun:
+        return False
+    if baseline is None:
+        return True
+    if current_ranges[0].start.log_index <= max(baseline.index, requirement.accepted.index):
+        # Nothing was lost, or an operator accepted the loss.
+        return True
+    # The start moved forward, for example through retention. That is fine if the window is still long enough.
+    return timeline.measure_ms(current_ranges) >= requirement.window_ms
+
+
+def _find_archive_gap(timeline: Timeline, baseline: WindowMark) -> Period | None:
+    """Return the newest gap in the archive, or None if all gaps end before the baseline."""
+    if any(span.until.log_index >= baseline.index for span in timeline.outline.gaps):
+        return max(timeline.list_gaps())
+    return None
+
+
+def _describe_lost_period(timeline: Timeline, baseline: WindowMark, start: WindowMark | None) -> Period:
+    """Return the period from the baseline to the window's new start, or to the timeline's end if it has none."""
+    end_ms = start.time_ms if start is not None else max(timeline.list_times_ms(), default=baseline.time_ms)
+    return Period(baseline.time_ms, end_ms, "a snapshot or the change files were deleted or damaged")
+
+
+def _find_clock_gap(timeline: Timeline, requirement: WindowRequirement) -> Period | None:
+    """Return the newest period in the required window that cannot be restored by time because of a clock error."""
+    required_start_ms = timeline.outline.spans[-1].until_ms - requirement.window_ms
+    oldest_ms = max(required_start_ms, requirement.accepted.time_ms)
+    gaps = [gap for gap in timeline.list_clock_gaps(with_downtime=False) if gap.end_ms > oldest_ms]
+    return max(gaps, default=None)
+
+
+def _build_status(timeline: Timeline, requirement: WindowRequirement) -> ArchiveStatus:
+    if requirement.end is not None:
+        timeline = timeline.end_at(requirement.end.takeover, requirement.end.successor_id)
+    status = describe_timeline(timeline)
+    status.earlier.extend(requirement.earlier)
     return status
 
 
-def _build_histogram(outline: ArchiveOutline, minutes: int, length: int) -> ChangeHistogram:
-    step_ms = minutes * MINUTE_MS
-    counts = Counter[int]()
+def describe_timeline(timeline: Timeline) -> ArchiveStatus:
+    """Summarize a timeline for `quiesce status` and the status page.
+
+    The result lists the restorable periods and gaps, the snapshot times, and the last archived and restorable
+    positions. It also has histograms of the changes in the last hour, the last day and the entire archive.
+    """
+    status = ArchiveStatus(
+        periods=[ArchivePeriod(**msgspec.structs.asdict(period)) for period in timeline.list_periods()[-_MAX_PERIODS:]],
+        snapshots_ms=[recovery_range.start_ms for recovery_range in timeline.ranges[-_MAX_SNAPSHOTS:]],
+        successor_id=timeline.successor_id,
+    )
+
+    if spans := timeline.outline.ranges:
+        status.archived.CopyFrom(spans[-1].until.to_message())
+        archive_hours = (spans[-1].until_ms - spans[0].after_ms) / (60 * MINUTE_MS)
+        # Keep one interval spare, because the archive does not start on an interval boundary.
+        interval_hours = max(math.ceil(archive_hours / (_ARCHIVE_INTERVALS - 1)), 1)
+        archive_scale = _HistogramScale(interval_minutes=60 * interval_hours, intervals=_ARCHIVE_INTERVALS)
+        for scale in (_HOUR_SCALE, _DAY_SCALE, archive_scale):
+            status.histograms.append(_build_histogram(timeline.outline, scale))
+
+    archived_ranges = (recovery_range for recovery_range in reversed(timeline.ranges) if recovery_range.span)
+    if newest := next(archived_ranges, None):
+        status.restorable.CopyFrom(newest.end.to_message())
+        status.cluster_id = newest.snapshot.cluster_id
+        status.snapshot_id = newest.snapshot.snapshot_id
+    return status
+
+
+def _build_histogram(outline: ArchiveOutline, scale: _HistogramScale) -> ChangeHistogram:
+    """Count the changes per interval, up to the end of the archive."""
+    step_ms = scale.interval_minutes * MINUTE_MS
+    counts_by_interval = Counter[int]()
     for minute, count in outline.changes_by_minute.items():
-        counts[minute // minutes] += count
-    first = max(outline.spans[-1].until_ms // step_ms - length + 1, 0)
-    return ChangeHistogram(start_ms=first * step_ms, step_ms=step_ms, counts=[counts[first + n] for n in range(length)])
+        counts_by_interval[minute // scale.interval_minutes] += count
+    last_interval = outline.spans[-1].until_ms // step_ms
+    first_interval = max(last_interval - scale.intervals + 1, 0)
+    counts = [counts_by_interval[first_interval + offset] for offset in range(scale.intervals)]
+    return ChangeHistogram(start_ms=first_interval * step_ms, step_ms=step_ms, counts=counts)

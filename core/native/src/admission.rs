@@ -1,12 +1,11 @@
-//! Decides which messages of peers reach the Raft core.
+//! Validates messages from peers before `RaftCore::step` passes them to raft-rs.
 //!
-//! raft-rs trusts its peers: an impossible index, a term of 0 or an unknown number causes a panic,
-//! which ends the process. So messages that no peer of this cluster can have sent are refused here.
-//! Messages of unknown senders are accepted, because this node may not know the latest members yet.
-//! But an unknown sender cannot depose a live leader.
+//! raft-rs trusts its peers: an impossible index, a term of 0 or an unknown enum value causes a
+//! panic, which aborts the process. This module therefore rejects messages that no correct peer
+//! could have sent. Messages from unknown senders are accepted, because this node's membership may
+//! be out of date, but an unknown sender cannot depose a live leader.
 //!
-//! These decisions do not depend on how messages arrive. The transport checks who may connect, and
-//! as which node.
+//! These checks are independent of the transport, which decides who may connect, and as which node.
 
 use std::collections::HashSet;
 
@@ -15,7 +14,7 @@ use raft::{Raft, StateRole, INVALID_ID};
 
 use crate::view::LogView;
 
-/// Real terms and indexes stay far below this limit. Greater numbers could overflow later.
+/// Real terms and indexes stay far below this limit. Larger values could overflow later.
 const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 /// The limit on how far one message may raise the term: one election per second for 34 years.
 const MAX_TERM_INCREASE: u64 = 1 << 30;
@@ -25,10 +24,15 @@ const MAX_CONTEXT_BYTES: usize = 64;
 pub enum Admission {
     Accept,
     Refuse,
-    /// A leader's heartbeat refers to entries that this node does not have.
+    /// A leader's heartbeat commits entries that are missing from this node's log. See
+    /// `RaftCore::claim`.
     Claim,
 }
 
+/// Decides whether raft-rs may process a message that the transport received from node `sender`.
+///
+/// Checks the addresses, number ranges and term first, then the rules for the message type. Also
+/// clears the commit index in a vote message from a non-voter.
 pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admission {
     use MessageType::*;
     let Some(kind) = MessageType::from_i32(message.msg_type) else {
@@ -41,25 +45,26 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
     {
         return Admission::Refuse;
     }
-    if !sender_is_voter {
-        // raft-rs commits up to the commit index in a vote message. Only voters know this index, so
-        // ignore it from other senders.
-        (message.commit, message.commit_term) = match kind {
-            MsgRequestVote
-            | MsgRequestPreVote
-            | MsgRequestVoteResponse
-            | MsgRequestPreVoteResponse => (0, 0),
-            _ => (message.commit, message.commit_term),
-        };
+
+    let is_vote_message = matches!(
+        kind,
+        MsgRequestVote | MsgRequestPreVote | MsgRequestVoteResponse | MsgRequestPreVoteResponse
+    );
+    if is_vote_message && !sender_is_voter {
+        // raft-rs commits up to the commit index in a vote message. Only voters are trusted to
+        // report this index.
+        message.commit = 0;
+        message.commit_term = 0;
     }
+
     let log = &raft.raft_log;
     let last_index = log.last_index();
     let is_current_term = message.term == raft.term;
     // A term has at most one leader.
     let may_lead = !is_current_term || [INVALID_ID, sender].contains(&raft.leader_id);
     let sender_is_leader = is_current_term && raft.leader_id == sender;
-    // A node acknowledges its last entry, or asks for votes, only after its log is on disk. Until
-    // then, the messages that depend on this cannot be genuine.
+    // A node acknowledges its last entry, or requests votes, only after its log is on disk. Until
+    // then, a response to either action cannot be genuine.
     let is_persisted = log.persisted == last_index;
     let is_valid = match kind {
         MsgAppend => may_lead && is_consecutive(message),
@@ -94,10 +99,10 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
     }
 }
 
-/// Whether a rejection asks for entries that its sender has acknowledged.
+/// Whether a rejected append asks for entries that the follower has already acknowledged.
 ///
-/// raft-rs 0.7 would send these entries again, or start a state transfer if they are compacted
-/// (tikv/raft-rs#557). A follower that has really lost them finds out through `Admission::Claim`.
+/// raft-rs 0.7 would resend these entries, or start a state transfer if they are compacted
+/// (tikv/raft-rs#557). A follower that really lost them detects the loss through `Admission::Claim`.
 fn is_stale_rejection(raft: &Raft<LogView>, message: &Message) -> bool {
     let Some(progress) = raft.prs().get(message.from) else {
         return false;
@@ -124,11 +129,13 @@ fn is_in_range(message: &Message) -> bool {
         message.commit_term,
         message.reject_hint,
     ];
-    // Nodes do not use `request_snapshot`. `RaftCore::build_snapshot_message` gives the reason.
+    // Nodes never use `request_snapshot`; see `RaftCore::build_snapshot_message`.
     numbers.iter().all(|number| *number < MAX_TERM_OR_INDEX) && message.request_snapshot == 0
 }
 
-/// Whether a term is possible, and this node may adopt it if it is new.
+/// Whether the term of a message is plausible and, if it is newer, this node may adopt it.
+///
+/// A non-voter must not raise the term while the leader is alive, because that would depose it.
 fn is_acceptable_term(
     raft: &Raft<LogView>,
     kind: MessageType,
@@ -144,7 +151,7 @@ fn is_acceptable_term(
     }
     let has_live_leader =
         raft.leader_id != INVALID_ID && raft.election_elapsed < raft.election_timeout();
-    // A request for a pre-vote does not change the term.
+    // A pre-vote request does not change the term.
     sender_is_voter
         || message.term <= raft.term
         || kind == MessageType::MsgRequestPreVote
@@ -156,27 +163,25 @@ pub fn is_plausible_term(raft: &Raft<LogView>, term: u64) -> bool {
     term <= raft.term.saturating_add(MAX_TERM_INCREASE)
 }
 
-/// Whether the entries of an append directly follow its index and each other, and their terms never
-/// decrease.
+/// Whether the entries of an append have consecutive indexes after `message.index`, known types,
+/// and terms that never decrease or exceed the term of the message.
 fn is_consecutive(message: &Message) -> bool {
     // raft-rs returns term 0 for an index without an entry.
     if message.log_term == 0 {
         return message.index == 0 && message.entries.is_empty();
     }
-    let mut term = message.log_term;
-    message
-        .entries
-        .iter()
-        .zip(message.index + 1..)
-        .all(|(entry, index)| {
-            let follows = entry.index == index && entry.term >= term;
-            term = entry.term;
-            follows && EntryType::from_i32(entry.entry_type).is_some()
-        })
-        && term <= message.term
+    let mut previous_term = message.log_term;
+    for (entry, expected_index) in message.entries.iter().zip(message.index + 1..) {
+        let is_in_order = entry.index == expected_index && entry.term >= previous_term;
+        if !is_in_order || EntryType::from_i32(entry.entry_type).is_none() {
+            return false;
+        }
+        previous_term = entry.term;
+    }
+    previous_term <= message.term
 }
 
-/// Whether a state transfer has a possible log position, and members that the core accepts.
+/// Whether a state transfer has a plausible log position and a valid, non-joint membership.
 pub fn is_valid_snapshot(snapshot: &Snapshot, term: u64) -> bool {
     let metadata = snapshot.get_metadata();
     let conf = metadata.get_conf_state();

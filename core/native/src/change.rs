@@ -1,7 +1,8 @@
-//! Encodes the effect of a write as a message `Change` (proto/quiesce/v1/changes.proto).
+//! Encodes the effect of a write as a `Change` message (proto/quiesce/v1/changes.proto) for the
+//! change log.
 //!
-//! Every replica does this for every write. The bytes are those of a deterministic Protocol Buffers
-//! encoder, and must stay so: replicas compare the sizes of their change logs.
+//! Every replica does this for every write. The output must stay identical to the output of a
+//! deterministic Protocol Buffers encoder, because replicas compare the sizes of their change logs.
 
 use prost::encoding::{encode_key, encode_varint, encoded_len_varint, WireType};
 use pyo3::exceptions::PyValueError;
@@ -38,12 +39,12 @@ const CHECKSUM: u32 = 10;
 const CLUSTER_HIDDEN: u32 = 11;
 const LINK_CHANGES: u32 = 12;
 
-/// The kind of a row that has a LinkChange instead of a body.
+/// The kind of a row that carries a LinkChange instead of a body.
 const LINK_CHANGE_KIND: u64 = 256;
 
-/// Log index, number in the entry, time, database id, database, user and statement id.
+/// (log index, number within the log entry, time, database id, database name, user, statement id).
 type Header = (u64, u64, u64, u64, PyBackedStr, PyBackedStr, u64);
-/// The meta key of a rolling checksum is this byte and the start of the keys of its records.
+/// The meta key of a rolling checksum is this byte, followed by the record cluster's key prefix.
 const CHECKSUM_PREFIX: u8 = b'x';
 
 /// A record cluster after a write.
@@ -55,7 +56,7 @@ struct ClusterState<'py> {
     checksum: Option<Bound<'py, PyBytes>>,
 }
 
-/// A record that a write has touched, with its stored values. None: it does not exist.
+/// A record that a write touched. `value` is None if it was deleted, and `previous` if it is new.
 struct TouchedRecord<'py> {
     cluster: u64,
     position: u64,
@@ -64,7 +65,7 @@ struct TouchedRecord<'py> {
     link_change: Option<Bound<'py, PyBytes>>,
 }
 
-/// One item of each column of a ClusterChange.
+/// One row of a ClusterChange, which stores its records column by column.
 struct ChangedRecord<'data> {
     position: u64,
     version: u64,
@@ -75,7 +76,10 @@ struct ChangedRecord<'data> {
 }
 
 impl TouchedRecord<'_> {
-    /// Returns None if the record is as it was before the write.
+    /// Returns the change log row for this record, or None if the write left it unchanged.
+    ///
+    /// A deleted record has kind 0, no body, and its last version. If only the links of an existing
+    /// vertex changed, the row carries the LinkChange instead of the body.
     fn describe_change(&self) -> Option<ChangedRecord<'_>> {
         let value = self.value.as_ref().map(|value| value.as_bytes());
         let previous = self.previous.as_ref().map(|value| value.as_bytes());
@@ -99,20 +103,21 @@ impl TouchedRecord<'_> {
     }
 }
 
-/// Returns the encoded Change of a write, without `key_owners`.
+/// Encodes the Change of a write: the header, then one ClusterChange per touched record cluster.
+///
+/// The Change is marked as hidden if all these record clusters are hidden. `key_owners` is not set.
 ///
 /// Args:
-/// * `header`: the fields that do not follow from the records.
-/// * `records`: the new values by key. None: the record is deleted.
-/// * `previous`: the values that they replace. None or missing: the record is new.
-/// * `link_changes`: the encoded LinkChange of each vertex of which only links have changed.
-/// * `labels`: the class name of each record cluster, and whether it is hidden, by id.
-/// * `get_counter`: returns the next position and the number of records, given the ids of the
-///   database and of a record cluster.
-/// * `checksums`: has the new rolling checksums under their meta keys. None: they are not complete.
+/// * `header`: the fields that cannot be derived from the records.
+/// * `records`: the new values by key, with None for a deleted record.
+/// * `previous`: the old values by key. A new record is missing or None.
+/// * `link_changes`: the encoded LinkChange of each vertex where only the links changed.
+/// * `labels`: maps each record cluster id to (class name, is hidden).
+/// * `get_counter(database id, record cluster id)`: returns (next position, record count).
+/// * `checksums`: the new rolling checksums by meta key, or None if they are incomplete.
 ///
-/// Raises ValueError: a key or a value is not that of a record. Raises KeyError: a record cluster
-/// lacks its label or its checksum.
+/// Raises ValueError if a record key or value is malformed, and KeyError if the label or checksum
+/// of a record cluster is missing.
 #[pyfunction]
 pub fn encode_change<'py>(
     header: Header,
@@ -130,7 +135,10 @@ pub fn encode_change<'py>(
         .filter_map(|record| record.link_change.as_ref().or(record.value.as_ref()));
     // An estimate, which usually avoids a second allocation.
     let capacity = 256 + values.fold(0, |sum, value| sum + value.as_bytes().len() + 16);
-    let (mut out, mut part) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+    let mut out = Vec::with_capacity(capacity);
+    // Scratch buffer for nested messages, whose length must be written before their content.
+    let mut part = Vec::with_capacity(capacity);
+
     let (index, number, time_ms, database_id, database, user, statement_id) = header;
     write_number(INDEX, index, &mut part);
     write_number(NUMBER, number, &mut part);
@@ -141,11 +149,13 @@ pub fn encode_change<'py>(
     write_bytes(USER, user.as_bytes(), &mut out);
     encode_key(STATEMENT_ID, WireType::SixtyFourBit, &mut out);
     out.extend(statement_id.to_le_bytes());
+
     let mut is_hidden = true;
     for records in touched.chunk_by(|first, second| first.cluster == second.cluster) {
         let cluster = records[0].cluster;
         let (class_name, is_cluster_hidden) = labels.get_item(cluster)?.extract()?;
         let (next_position, record_count) = get_counter.call1((database_id, cluster))?.extract()?;
+        // The last 6 of these 8 bytes are the key prefix: database id and record cluster id.
         let mut key = (database_id << 16 | cluster).to_be_bytes();
         key[1] = CHECKSUM_PREFIX;
         let checksum = match checksums {
@@ -172,6 +182,7 @@ pub fn encode_change<'py>(
     Ok(PyBytes::new(py, &out))
 }
 
+/// Joins the three dicts by record key, and returns the records sorted by record id.
 fn sort_records<'py>(
     records: &Bound<'py, PyDict>,
     previous: &Bound<'py, PyDict>,
@@ -181,7 +192,7 @@ fn sort_records<'py>(
     for (key, value) in records.iter() {
         let key_bytes = key.cast::<PyBytes>()?.as_bytes();
         if key_bytes.len() != KEY_BYTES {
-            return Err(PyValueError::new_err("a key is not the key of a record"));
+            return Err(PyValueError::new_err("a record key has an invalid length"));
         }
         touched.push(TouchedRecord {
             cluster: decode_big_endian(&key_bytes[4..6]),
@@ -204,11 +215,13 @@ fn check_value(value: Bound<'_, PyAny>) -> PyResult<Option<Bound<'_, PyBytes>>> 
     }
     let value = value.cast_into::<PyBytes>()?;
     if value.as_bytes().len() < HEADER_BYTES {
-        return Err(PyValueError::new_err("a value is not that of a record"));
+        return Err(PyValueError::new_err("a record value is too short"));
     }
     Ok(Some(value))
 }
 
+/// Appends the fields of a ClusterChange: the changed records column by column, then the new state
+/// of their record cluster. `records` must not be empty.
 fn write_cluster_change(records: &[TouchedRecord], state: ClusterState, out: &mut Vec<u8>) {
     let changed: Vec<_> = records
         .iter()

@@ -1,4 +1,5 @@
-//! The hash of a record, and sums of such hashes; docs/formats/record.md, "Rolling checksum".
+//! Hashes records for the rolling checksum, which is the sum of all record hashes in a record
+//! cluster. See docs/formats/record.md, "Rolling checksum".
 
 use std::collections::BTreeMap;
 
@@ -9,17 +10,17 @@ use twox_hash::XxHash3_128;
 
 use crate::rows::{decode_big_endian, KEY_BYTES};
 
-/// The start of a record's key: database id and cluster id. The position follows.
+/// The length of a record key's prefix (database id and record cluster id). The position follows.
 const CLUSTER_BYTES: usize = 6;
 
-/// Hashes records. All of them share one buffer, because XXH3 is fastest with contiguous input.
+/// Hashes records. Each is copied to a reused buffer, because XXH3 is fastest on contiguous input.
 #[derive(Default)]
 pub struct RecordHasher {
     input: Vec<u8>,
 }
 
 impl RecordHasher {
-    /// `value` has the parts of the stored value, in order: version, kind and body.
+    /// `value` lists the parts of the stored value, in order: version, kind and body.
     pub fn hash(&mut self, position: u64, value: &[&[u8]]) -> u128 {
         self.input.clear();
         self.input.extend_from_slice(&position.to_be_bytes());
@@ -36,15 +37,15 @@ pub fn record_hash(position: u64, value: &[u8]) -> u128 {
     RecordHasher::default().hash(position, &[value])
 }
 
-/// Returns what a change of records adds to the checksum of each record cluster, modulo 2^128. A
-/// record cluster is given as the start of its keys.
+/// Returns (key prefix, amount) for each record cluster that a write touched. The amount is added to
+/// the rolling checksum: it is the new record hashes minus the old ones, modulo 2^128.
 ///
 /// Args:
-/// * `records`: the new values by key. None: the record is deleted.
-/// * `previous`: the values that they replace. None or missing: the record is new.
+/// * `records`: the new values by key, with None for a deleted record.
+/// * `previous`: the old values by key. A new record is missing or None.
 /// * `start`: records with lower keys are ignored.
 ///
-/// Raises ValueError: a key is not the key of a record.
+/// Raises ValueError if a record key is malformed.
 #[pyfunction]
 pub fn checksum_changes<'py>(
     py: Python<'py>,
@@ -57,7 +58,7 @@ pub fn checksum_changes<'py>(
     for (key, value) in records.iter() {
         let key_bytes = key.cast::<PyBytes>()?.as_bytes();
         if key_bytes.len() != KEY_BYTES {
-            return Err(PyValueError::new_err("a key is not the key of a record"));
+            return Err(PyValueError::new_err("a record key has an invalid length"));
         }
         if key_bytes < start {
             continue;

@@ -1,4 +1,4 @@
-//! Changes of the membership: which nodes are voters, and which are learners.
+//! Builds raft-rs's membership changes, which decide which nodes are voters and which are learners.
 
 use prost::Message;
 use raft::eraftpb::{
@@ -49,8 +49,8 @@ pub fn is_change_pending(raft: &Raft<LogView>) -> bool {
     raft.has_pending_conf() || !raft.commit_to_current_term()
 }
 
-/// Returns the changes that lead from the current membership to another, in the order in which to
-/// apply them.
+/// Returns the raft-rs configuration changes that turn the `current` membership into `voters` and
+/// `learners`, in the order in which they must be applied.
 pub fn plan_changes(current: &ConfState, voters: &[u64], learners: &[u64]) -> Vec<ConfChangeV2> {
     // Add voters first, so that there is always at least one.
     let missing = |from: &[u64], node: &u64| !from.contains(node);
@@ -79,5 +79,7 @@ pub fn plan_changes(current: &ConfState, voters: &[u64], learners: &[u64]) -> Ve
         ..ConfChangeV2::default()
     };
     enter.set_transition(ConfChangeTransition::Explicit);
-    vec![enter, ConfChangeV2::default()]
+    // An empty change leaves the joint configuration.
+    let leave = ConfChangeV2::default();
+    vec![enter, leave]
 }

@@ -51,7 +51,7 @@ pub fn encode_entries(py: Python<'_>, entries: &[Entry]) -> PyResult<Py<PyList>>
     Ok(list.unbind())
 }
 
-/// Returns the number of the role in quiesce.v1.NodeRole.
+/// Returns the role's enum value in quiesce.v1.NodeRole.
 pub fn role_number(role: StateRole) -> u8 {
     match role {
         StateRole::Follower => 1,

@@ -1,4 +1,8 @@
-//! The Raft core: one RawNode of raft-rs. Only one thread may use it at a time.
+//! The Raft core: a Python binding for one raft-rs `RawNode`. It performs no I/O.
+//!
+//! The caller feeds in ticks, messages and proposals, then fetches a `Ready`: a batch of entries to
+//! persist and messages to send. Once the batch is on disk, the caller calls `advance`. "Snapshot" in
+//! raft-rs's names means a state transfer, not a backup. Only one thread may use a core at a time.
 
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
@@ -20,7 +24,7 @@ const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 #[pyclass(module = "quiesce_core._native")]
 pub struct RaftCore {
     node: RawNode<LogView>,
-    /// The ready that was returned last, until `advance`.
+    /// The last `Ready` that was returned, until `advance` completes it.
     pending: Option<raft::Ready>,
     /// The index of the last membership change that `commit_first` has reported.
     announced_conf_index: u64,
@@ -36,6 +40,10 @@ fn to_py_error(error: raft::Error) -> PyErr {
 
 #[pymethods]
 impl RaftCore {
+    /// Creates the core from the Raft state that the caller loaded from disk.
+    ///
+    /// `hard_state` is (term, vote, commit). `base` is (index, term) of the last compacted entry, and
+    /// `entries` are the encoded entries after it. See `raft::Config` for the tuning arguments.
     #[new]
     #[pyo3(signature = (*, node_id, applied, hard_state, voters, learners, base, entries, election_tick, heartbeat_tick,
         max_size_per_msg, max_inflight_msgs, pre_vote=true, check_quorum=true, priority=0))]
@@ -102,17 +110,17 @@ impl RaftCore {
         self.node.tick()
     }
 
-    /// Keeps this node a follower for good. It still stores entries and votes.
+    /// Permanently stops this node from starting elections. It still stores entries and votes.
     fn forbid_campaigns(&mut self) {
         self.may_campaign = false;
     }
 
-    /// While the vote is delayed, this node supports only the most complete log of all voters.
+    /// While the vote is delayed, this node votes only for the most complete log; see `VoteDelay`.
     fn set_vote_delayed(&mut self, delayed: bool) {
         self.vote_delay = delayed.then(VoteDelay::default);
     }
 
-    /// Processes messages of a peer. Returns how many were refused.
+    /// Processes encoded messages from a peer. Returns how many were rejected.
     fn step(&mut self, sender: u64, messages: Vec<Bound<'_, PyBytes>>) -> usize {
         let mut refused = 0;
         for bytes in messages {
@@ -133,8 +141,10 @@ impl RaftCore {
         refused
     }
 
-    /// Returns and clears the last claim: (node, index, last index). The node claims to lead, and
-    /// that this node acknowledged the log up to `index`, when its log ended at `last index`.
+    /// Returns and clears the last claim, which suggests that this node lost log entries.
+    ///
+    /// The result is (sender, index, last index). The sender claims to be the leader, and that this
+    /// node acknowledged the log up to `index`, although the local log ended at `last index`.
     ///
     /// Only the leader itself can confirm a claim, because the message may be forged or damaged.
     fn claim(&mut self) -> Option<(u64, u64, u64)> {
@@ -153,8 +163,8 @@ impl RaftCore {
     /// Appends an entry that changes the membership, on the leader. `kind` is `add_learner`,
     /// `promote` or `remove`.
     ///
-    /// Returns (index, term), or None if the change was refused: this node does not lead, it is
-    /// transferring the leadership, or `changing` is true.
+    /// Returns (index, term), or None if the change was refused because this node is not the leader,
+    /// a leadership transfer is in progress, or `Status::changing` is true.
     fn propose_membership(
         &mut self,
         kind: &str,
@@ -166,16 +176,18 @@ impl RaftCore {
             return Ok(None);
         }
         let entry = configuration::build_entry(kind, node_id, data)
-            .ok_or_else(|| PyValueError::new_err(format!("`{kind}` is no change")))?;
+            .ok_or_else(|| PyValueError::new_err(format!("unknown membership change `{kind}`")))?;
         self.append(vec![entry])
     }
 
-    /// Sets the members. The caller has applied a membership entry or installed a state transfer.
+    /// Sets the membership, after the caller applied a membership entry or installed a state transfer.
     ///
     /// A leader that is no longer a voter steps down. Returns whether anything changed.
     fn configure(&mut self, voters: Vec<u64>, learners: Vec<u64>) -> PyResult<bool> {
         if self.pending.is_some() {
-            return Err(PyRuntimeError::new_err("a ready has not been advanced"));
+            return Err(PyRuntimeError::new_err(
+                "the previous Ready has not been advanced",
+            ));
         }
         let current = self.node.raft.prs().conf().to_conf_state();
         let steps = configuration::plan_changes(&current, &voters, &learners);
@@ -184,8 +196,8 @@ impl RaftCore {
             self.node.mut_store().set_conf_state(conf);
         }
         let raft = &mut self.node.raft;
-        // raft-rs would keep such a leader. If it is no longer a member, raft-rs panics after the
-        // next write to its log.
+        // raft-rs would let a non-voter remain leader. If that node was removed from the cluster,
+        // raft-rs would panic after the next log write.
         if raft.state != StateRole::Follower && !raft.promotable() {
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
@@ -206,11 +218,11 @@ impl RaftCore {
         self.node.campaign().map_err(to_py_error)
     }
 
-    /// Returns the next actions, or None. After a result, call `advance` before other methods.
+    /// Returns the next batch of actions, or None. After a batch, call `advance` before other methods.
     fn ready(&mut self, py: Python<'_>) -> PyResult<Option<Ready>> {
         if self.pending.is_some() {
             return Err(PyRuntimeError::new_err(
-                "the ready before has not been advanced",
+                "the previous Ready has not been advanced",
             ));
         }
         if !self.node.has_ready() {
@@ -223,10 +235,10 @@ impl RaftCore {
         Ok(Some(plain))
     }
 
-    /// Reports that the last ready is on disk, and that its state transfer is installed.
+    /// Reports that the last `Ready` is on disk, and that its state transfer, if any, is installed.
     fn advance(&mut self, py: Python<'_>) -> PyResult<LightReady> {
         let Some(mut ready) = self.pending.take() else {
-            return Err(PyRuntimeError::new_err("there is no ready to advance"));
+            return Err(PyRuntimeError::new_err("there is no Ready to advance"));
         };
         let installed = ready.snapshot().get_metadata().index;
         if installed != 0 {
@@ -254,7 +266,8 @@ impl RaftCore {
 
     /// Returns [(index, term, data, is a membership change)] for committed entries in [low, high).
     ///
-    /// The result has at most `max_bytes`, but at least one entry if there is any.
+    /// The result is limited to `max_bytes`, but always includes the first entry of the range. For a
+    /// membership change, `data` is the value that was passed to `propose_membership`.
     fn entries(&self, py: Python<'_>, low: u64, high: u64, max_bytes: u64) -> PyResult<Py<PyList>> {
         let view = self.node.store();
         if low < view.first()
@@ -263,7 +276,7 @@ impl RaftCore {
             || low > high
         {
             return Err(PyValueError::new_err(format!(
-                "entries {low} to {high} are not in the committed log of {} to {}",
+                "entries {low} to {high} are not in the committed log (the log covers {} to {})",
                 view.first(),
                 view.last()
             )));
@@ -309,8 +322,8 @@ impl RaftCore {
             .map_err(to_py_error)
     }
 
-    /// Sets the state transfer for followers that are too far behind. The nodes are the members at
-    /// `index`.
+    /// Sets the state transfer to offer to followers that are too far behind. `voters` and
+    /// `learners` are the membership at `index`.
     fn set_snapshot(
         &mut self,
         index: u64,
@@ -323,11 +336,13 @@ impl RaftCore {
         self.node.mut_store().set_snapshot(index, term, data, conf);
     }
 
-    /// Returns (index, message) of a state transfer at `min_index` or later, for a follower that has
-    /// lost its store. If there is none, `snapshot_wanted` reports that.
+    /// Builds the message that offers a state transfer to follower `to`, which lost its store.
     ///
-    /// raft-rs has `request_snapshot` for this. But with it, the follower acknowledges no entries
-    /// during the transfer, and discards its log afterwards.
+    /// Returns (index, encoded message). If no state at `min_index` or later is available, returns
+    /// None, and `snapshot_wanted` reports the request.
+    ///
+    /// raft-rs's own `request_snapshot` is not used, because the follower would acknowledge no
+    /// entries during the state transfer, and would discard its log afterwards.
     fn build_snapshot_message<'py>(
         &self,
         py: Python<'py>,
@@ -353,8 +368,8 @@ impl RaftCore {
         self.node.mut_store().clear_snapshot();
     }
 
-    /// Restarts the log after the state transfer in a message. The caller has installed the state
-    /// already.
+    /// Resets the log to the position of the state transfer in `message`. The caller must have
+    /// installed the state already.
     ///
     /// The state is committed, so it is valid even if this node has reached a later term than the
     /// message.
@@ -373,7 +388,7 @@ impl RaftCore {
         Ok(())
     }
 
-    /// Returns and clears (follower, least index) of a state transfer that was needed but not
+    /// Returns and clears (follower, minimum index) of a state transfer that was needed but not
     /// available.
     fn snapshot_wanted(&self) -> Option<(u64, u64)> {
         self.node.store().take_snapshot_request()
@@ -400,10 +415,9 @@ impl RaftCore {
         self.node.set_priority(priority);
     }
 
-    /// Sets after how many ticks without a leader this node starts an election, until its role or
-    /// term changes.
+    /// Overrides the randomized election timeout until this node's role or term changes.
     ///
-    /// For reproducible runs. The number must be in [election_tick, 2 * election_tick).
+    /// This makes runs reproducible. `ticks` must be in [election_tick, 2 * election_tick).
     fn set_randomized_election_timeout(&mut self, ticks: usize) -> PyResult<()> {
         let min_ticks = self.node.raft.election_timeout();
         if ticks < min_ticks || ticks >= 2 * min_ticks {
@@ -432,17 +446,16 @@ impl RaftCore {
         }
     }
 
-    /// Passes on a message of a peer.
+    /// Passes a peer's message to raft-rs, with two optimizations that save messages.
     ///
-    /// A leader confirms with a round of heartbeats that no later leader had acknowledged anything
-    /// when a read began. But a follower asks only the leader of its own term. So it had not voted
-    /// for a later leader when it asked, and this node still has not. If the two are a majority,
-    /// there was no later leader, and the follower gets its answer at once.
-    ///
-    /// A follower does not answer an append without entries that only tells it what is committed.
-    /// It has answered the entries before. If that answer was lost, the leader notices at a
-    /// heartbeat, and sends another append without entries. The first one that commits nothing is
-    /// answered.
+    /// 1. Follower reads skip the heartbeat round if the leader and that follower form a quorum. The
+    ///    round normally proves that no newer leader had acknowledged a write when the read began.
+    ///    But a follower asks only the leader of its own term, so it had not voted for a newer leader
+    ///    when it asked, and this node still has not. No newer leader can have existed.
+    /// 2. A follower does not respond to an empty append that only advances its commit index,
+    ///    because it already acknowledged the entries. If that acknowledgement was lost, the leader
+    ///    notices at a heartbeat and sends another empty append. The follower responds to the first
+    ///    one that commits nothing.
     fn accept(&mut self, message: Message) -> raft::Result<()> {
         let is_empty_append =
             message.get_msg_type() == MessageType::MsgAppend && message.entries.is_empty();
@@ -455,10 +468,13 @@ impl RaftCore {
                 raft.read_only.option = ReadOnlyOption::LeaseBased;
             }
         }
+
         let accepted = self.node.step(message);
         let raft = &mut self.node.raft;
         raft.read_only.option = ReadOnlyOption::Safe;
+
         if is_empty_append && raft.raft_log.committed > committed {
+            // Drop the response that `step` just queued.
             raft.msgs.pop();
         }
         accepted
@@ -481,7 +497,7 @@ impl RaftCore {
         }
     }
 
-    /// Returns true once for each membership change, when it is committed.
+    /// Returns true once per membership change, when it is committed. See `Ready::commit_first`.
     fn commit_first(&mut self) -> bool {
         let raft = &self.node.raft;
         let change = raft.pending_conf_index;

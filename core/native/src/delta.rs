@@ -1,4 +1,7 @@
-//! Finds the changed records of a segment without its base; docs/formats/snapshot.md, "Deltas".
+//! Stores a snapshot segment as a delta against its base, an older segment of the same page.
+//!
+//! The writer finds the changed records from the base's small signature, so it does not need the
+//! base itself. A slot is a position within the page. See docs/formats/snapshot.md, "Deltas".
 //!
 //! All functions raise ValueError if a segment, a signature or a delta is malformed.
 
@@ -15,7 +18,7 @@ const HASH_BYTES: usize = 3;
 
 /// Returns the signature of a segment: a version and a short hash for each position of its page.
 ///
-/// The hashes depend on `digest`, so the signature of another segment confirms no record.
+/// The hashes are salted with `digest`, so no record matches the signature of the wrong segment.
 #[pyfunction]
 pub fn segment_signature(segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
     let mut versions = [[0; VERSION_BYTES]; SLOTS];
@@ -31,15 +34,19 @@ pub fn segment_signature(segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
     Ok([versions.as_flattened(), hashes.as_flattened()].concat())
 }
 
-/// Returns the delta from the base with this signature and digest to `segment`.
+/// Encodes `segment` as a delta against the base segment that has this `signature` and `digest`.
 ///
-/// Returns None if a record has the same version as in the base, but other content.
+/// The delta has one flag byte per slot (1 keeps the base's record), followed by a segment with the
+/// new and changed records. Changes are detected by version, so this returns None if a record has
+/// the same version as in the base but different content.
 #[pyfunction]
 pub fn encode_delta(segment: &[u8], signature: &[u8], digest: &[u8]) -> PyResult<Option<Vec<u8>>> {
     let current = segment_signature(segment, digest)?;
     if signature.len() != current.len() {
-        return Err(malformed("its signature has another length"));
+        return Err(malformed("its signature has the wrong length"));
     }
+
+    // A signature lists the versions of all slots, followed by their hashes.
     let differs = |start: usize, length| current[start..][..length] != signature[start..][..length];
     let mut delta = vec![0; SLOTS];
     let mut changed = Columns::default();
@@ -60,7 +67,10 @@ pub fn encode_delta(segment: &[u8], signature: &[u8], digest: &[u8]) -> PyResult
     Ok((!is_version_reused).then_some(delta))
 }
 
-/// Returns the segment that a delta makes of its base. The caller must compare its digest.
+/// Rebuilds a segment from its base and a delta. The caller must verify the digest of the result.
+///
+/// The delta has one flag byte per slot (1 keeps the base's record), followed by a segment with the
+/// new and changed records, if there are any.
 #[pyfunction]
 pub fn apply_delta<'py>(
     py: Python<'py>,

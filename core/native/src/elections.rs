@@ -1,4 +1,4 @@
-//! Restricts the part that a node takes in elections after damage to its disk. See decision 0190.
+//! Restricts how a node takes part in elections after its disk was damaged. See decision 0190.
 
 use std::collections::HashMap;
 
@@ -7,22 +7,22 @@ use raft::Raft;
 
 use crate::view::LogView;
 
-/// The term and the index of the last entry of a log. The order is that of Raft's election
-/// restriction (section 5.4.1 of the paper).
+/// (term, index) of the last entry of a log. Tuple order matches Raft's election restriction
+/// (section 5.4.1 of the paper).
 type LogEnd = (u64, u64);
 
-/// The delayed vote of a node that may have lost an entry which it had acknowledged.
+/// Delays the vote of a node that may have lost an entry after acknowledging it.
 ///
-/// If that entry was committed, another voter still has it. So the node supports only the most
-/// complete log of all voters. It learns their log ends from their requests for pre-votes, which
-/// every voter without a leader sends regularly.
+/// If that entry was committed, another voter still stores it. The node therefore votes only for a
+/// candidate whose log is the most complete among all voters. It learns where their logs end from
+/// pre-vote requests, which every voter without a leader sends regularly.
 #[derive(Default)]
 pub struct VoteDelay {
     log_ends: HashMap<u64, LogEnd>,
 }
 
 impl VoteDelay {
-    /// Records what a message says about its sender's log. Returns whether the core may process it.
+    /// Records the sender's log end from a vote request. Returns whether raft-rs may see the message.
     pub fn admit(&mut self, raft: &Raft<LogView>, message: &Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {

@@ -1,7 +1,8 @@
-//! Computes the index keys of many records. docs/formats/index-key.md describes every byte.
+//! Computes index keys in bulk. docs/formats/index-key.md specifies the encoding.
 //!
-//! `build_index_entries` in client/quiesce/indexing.py is the reference. It also gets each record that is not plain:
-//! a value does not fit its type, a text has escapes, or the like.
+//! `build_index_entries` in client/quiesce/indexing.py is the reference implementation. It is also
+//! the fallback for unusual records, such as a value of the wrong type or a string with escapes.
+//! The functions here return None for such records.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -20,14 +21,22 @@ use crate::rows::{Rows, KEY_BYTES};
 pub const RID_BYTES: usize = 10;
 const NULL: u8 = 1;
 const VALUE: u8 = 2;
+// In a field of type ANY, a tag precedes the value. The tag for `true` is `ANY_FALSE + 1`.
+const ANY_FALSE: u8 = 0x10;
+const ANY_NUMBER: u8 = 0x20;
+const ANY_STRING: u8 = 0x30;
+// The first byte of an encoded decimal.
+const DECIMAL_NEGATIVE: u8 = 0;
+const DECIMAL_ZERO: u8 = 1;
+const DECIMAL_POSITIVE: u8 = 2;
 /// `IndexField.By`
 const BY_ITEM: i32 = 2;
 /// Most keys fit into this.
 const TYPICAL_KEY_BYTES: usize = 64;
 const MAX_KEY_BYTES: usize = 16_384;
-/// So many keys of the maximum size are within every limit of a record.
+/// This many keys stay within all per-record limits, even if each has the maximum size.
 const MAX_KEYS: usize = 1_000;
-/// Below the limit of the store.
+/// Lower than the store's nesting limit.
 const MAX_DEPTH: usize = 100;
 /// Integers with more digits may not fit 64 bits.
 const INTEGER_DIGITS: usize = 18;
@@ -52,19 +61,20 @@ struct KeyField {
     case_insensitive: bool,
 }
 
-/// Appends the entries of the next records in an index to `entries`: keys and values.
+/// Reads a batch of records, and appends their index entries to `entries` as (key, value).
+///
+/// In a unique index, the value is the record id. Otherwise it is empty, and the id ends the key.
 ///
 /// Args:
 /// * `rows`: a rocksdict iterator over records. It moves to the first row that was not read.
 /// * `records`, `size`: stop after this many records, or after this many bytes of records and keys.
-/// * `reference`: called with key and value of each record that is not plain. Returns its keys.
+/// * `reference(key, value)`: the Python fallback, which returns the keys of an unusual record.
 ///
-/// Returns the number of records and bytes, and the id of the last record. The id is None if there
+/// Returns the record count, the byte count, and the id of the last record. The id is None if there
 /// are no more rows.
 ///
-/// Raises the errors of `reference`, and the error of the iterator, if it has one. `entries` has those
-/// of the earlier records then. The interpreter lock is not released, because rocksdict needs it
-/// for each row.
+/// Errors from `reference` and the iterator propagate, and `entries` then keeps the entries of the
+/// earlier records. The GIL is not released, because rocksdict needs it for each row.
 #[pyfunction]
 pub fn index_keys<'py>(
     plan: IndexPlan,
@@ -77,8 +87,10 @@ pub fn index_keys<'py>(
     let py = rows.py();
     let rows = Rows::new(rows)?;
     let empty = PyBytes::new(py, b"");
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     while let Some((key, value)) = rows.current_key_value()? {
+        // A record key is the 4-byte database id, followed by the record id.
         let id = || PyBytes::new(py, key.as_bytes().get(4..).unwrap_or_default());
         let entry_value = if plan.unique { id() } else { empty.clone() };
         let mut add = |key: Bound<'py, PyBytes>| {
@@ -121,39 +133,45 @@ impl IndexPlan {
         self.build_keys(&key[KEY_BYTES - RID_BYTES..], header[4], body)
     }
 
-    /// Returns the keys of a record, without duplicates. None: the record is not plain.
+    /// Returns the distinct index keys of a record, or None if it needs the Python fallback.
+    ///
+    /// A key is the index prefix, the encoded value of each indexed field and, in a non-unique index,
+    /// the record id. A field that is indexed by item produces one key per list item. A missing field
+    /// is treated as null.
     pub fn build_keys(&self, rid: &[u8], kind: u8, body: &[u8]) -> Option<Vec<Vec<u8>>> {
         if kind != DOCUMENT {
             return None;
         }
-        let values = self.find_value_offsets(body)?;
+        let value_offsets = self.find_value_offsets(body)?;
+
         let mut start = Vec::with_capacity(TYPICAL_KEY_BYTES);
         start.extend(&self.prefix);
         let mut keys = vec![start];
         for (field_index, field) in self.fields.iter().enumerate() {
-            let value = values[field_index]
+            let value = value_offsets[field_index]
                 .get()
                 .map_or(&b"null"[..], |at| &body[at..]);
-            if value[0] == b'n' && self.skips_null[field_index] {
+            let is_null = value[0] == b'n';
+            if is_null && self.skips_null[field_index] {
                 keys.clear();
-            } else if value[0] == b'n' || self.by[field_index] < BY_ITEM {
+            } else if is_null || self.by[field_index] < BY_ITEM {
                 for key in &mut keys {
                     field.encode(value, key)?;
                 }
             } else if self.by[field_index] == BY_ITEM {
-                keys = field
-                    .cross_product(&keys, &split_items(value, self.skips_null[field_index])?)?;
+                let items = split_items(value, self.skips_null[field_index])?;
+                keys = field.cross_product(&keys, &items)?;
             } else {
+                // Indexing by map key is left to Python.
                 return None;
             }
-            // Check this before the next field: it could copy a long text into each key.
-            if keys
-                .iter()
-                .any(|key| key.len() > self.prefix.len() + MAX_KEY_BYTES)
-            {
+            // Check after every field, because the next one could copy a long string into many keys.
+            let max_length = self.prefix.len() + MAX_KEY_BYTES;
+            if keys.iter().any(|key| key.len() > max_length) {
                 return None;
             }
         }
+
         if keys.len() > 1 {
             let mut seen = HashSet::new();
             keys.retain(|key| seen.insert(key.clone()));
@@ -164,7 +182,7 @@ impl IndexPlan {
         Some(keys)
     }
 
-    /// Returns where the value of each field begins in a body.
+    /// Returns the offset of each indexed field's value in the body, with None for a missing field.
     fn find_value_offsets(&self, body: &[u8]) -> Option<Vec<Cell<Option<usize>>>> {
         let offsets = vec![Cell::new(None); self.names.len()];
         let visit_field = |quoted: &[u8], value: &[u8]| {
@@ -183,17 +201,18 @@ impl IndexPlan {
 }
 
 impl KeyField {
-    /// Appends the value at the start of `data` to a key.
+    /// Appends the JSON value at the start of `data` to a key, encoded so that keys sort bytewise.
+    /// The first byte of `data` identifies the JSON type. Returns None if Python must encode the value.
     fn encode(&self, data: &[u8], key: &mut Vec<u8>) -> Option<()> {
         key.push(if data[0] == b'n' { NULL } else { VALUE });
         match (data[0], self.key_type.as_str()) {
             (b'n', _) => {}
             (b't' | b'f', "BOOLEAN") => key.push(u8::from(data[0] == b't')),
-            (b't' | b'f', "ANY") => key.push(0x10 + u8::from(data[0] == b't')),
+            (b't' | b'f', "ANY") => key.push(ANY_FALSE + u8::from(data[0] == b't')),
             (b'"', "LINK") => key.extend(encode_link(parse_plain_string(data)?)?),
             (b'"', "STRING") => self.encode_text(parse_plain_string(data)?, key)?,
             (b'"', "ANY") => {
-                key.push(0x30);
+                key.push(ANY_STRING);
                 self.encode_text(parse_plain_string(data)?, key)?;
             }
             (b'-' | b'0'..=b'9', key_type) => {
@@ -206,7 +225,7 @@ impl KeyField {
                     "FLOAT" | "DOUBLE" => key.extend(encode_float(number)?),
                     "DECIMAL" => encode_decimal(number, key)?,
                     "ANY" => {
-                        key.push(0x20);
+                        key.push(ANY_NUMBER);
                         encode_decimal(number, key)?;
                     }
                     _ => return None,
@@ -217,7 +236,7 @@ impl KeyField {
         Some(())
     }
 
-    /// Returns each key with each item of a list.
+    /// Returns every combination of a partial key and a list item.
     fn cross_product(&self, keys: &[Vec<u8>], items: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
         if keys.len() * items.len() > MAX_KEYS {
             return None;
@@ -240,7 +259,7 @@ impl KeyField {
         let start = key.len();
         key.extend(text);
         if self.case_insensitive {
-            // Only Python has the tables for other characters.
+            // Only Python has the case tables for non-ASCII characters.
             if !text.is_ascii() {
                 return None;
             }
@@ -251,7 +270,7 @@ impl KeyField {
     }
 }
 
-/// Returns the data from each item of a list on.
+/// Returns one slice per item of a JSON array. Each starts at the item and runs to the end of `list`.
 fn split_items(list: &[u8], skips_null: bool) -> Option<Vec<&[u8]>> {
     let mut items = Vec::new();
     let mut at = skip_byte(list, 0, b'[')?;
@@ -305,6 +324,8 @@ fn encode_float(number: &str) -> Option<[u8; 8]> {
     value.is_finite().then(|| sorted.to_be_bytes())
 }
 
+/// Appends a JSON number as a decimal that sorts bytewise: a sign byte, the exponent, the significant
+/// digits, and a zero terminator. Returns None if the exponent is out of range.
 fn encode_decimal(number: &str, out: &mut Vec<u8>) -> Option<()> {
     let (digits, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
@@ -314,18 +335,21 @@ fn encode_decimal(number: &str, out: &mut Vec<u8>) -> Option<()> {
     let digits = [whole, fraction].concat();
     let significant = digits.trim_start_matches('0');
     if significant.is_empty() {
-        out.push(1);
+        out.push(DECIMAL_ZERO);
         return Some(());
     }
+
+    // Normalize to 0.DIGITS * 10^exponent.
     let exponent =
         i64::from(exponent.parse::<i16>().ok()?) + significant.len() as i64 - fraction.len() as i64;
     let start = out.len();
-    out.push(2);
+    out.push(DECIMAL_POSITIVE);
     out.extend((exponent as u64 ^ SIGN).to_be_bytes());
     out.extend(significant.trim_end_matches('0').as_bytes());
     out.push(0);
     if negative {
-        out[start] = 0;
+        out[start] = DECIMAL_NEGATIVE;
+        // Invert the rest, so that a larger magnitude sorts first.
         out[start + 1..].iter_mut().for_each(|byte| *byte = !*byte);
     }
     Some(())

@@ -1,7 +1,8 @@
-//! The loops of an external merge sort of index entries. nodes/quiesce_node/store/index_sort.py has the file.
+//! The inner loops of an external merge sort of index entries. `RunBuffer` produces sorted runs, and
+//! `RunMerger` merges them. nodes/quiesce_node/store/index_sort.py stores the runs in a file.
 //!
-//! An entry is its key, followed by its value. No key is the beginning of another key, so entries
-//! have the order of their keys. In a block, each entry follows its length.
+//! An entry is a key followed by its value. No key is a prefix of another key, so entries sort in
+//! key order. A run is a sequence of blocks, and a block is a sequence of length-prefixed entries.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::{BinaryHeap, PeekMut};
@@ -58,14 +59,15 @@ impl RunBuffer {
         }
     }
 
-    /// Adds the entries that the records of a segment have in an index.
+    /// Buffers the index entries for the records of a snapshot segment. Whenever the buffer is full,
+    /// sorts it and flushes it as a run, because one segment can produce gigabytes of keys.
     ///
     /// Args:
-    /// * `cluster`, `page`, `segment`: as in `segment_rows`.
-    /// * `reference`: as in `index_keys`.
-    /// * `store_run`: gets the blocks of each full run, because a segment can have gigabytes of keys.
+    /// * `cluster`: the key prefix of the records: database id and record cluster id.
+    /// * `reference(key, value)`: the Python fallback, which returns the keys of an unusual record.
+    /// * `store_run`: receives the blocks of each flushed run.
     ///
-    /// Raises ValueError: the segment is malformed. Raises the errors of the callbacks, too.
+    /// Raises ValueError if the segment is malformed. Errors from the callbacks propagate.
     fn add_segment(
         &mut self,
         plan: IndexPlan,
@@ -88,10 +90,11 @@ impl RunBuffer {
             for key in keys {
                 let offset = self.entries.len();
                 append_entry(&mut self.entries, &key, &rid[..plan.value_bytes()]);
-                self.offsets
-                    .push((read_head(&self.entries[offset + LENGTH_BYTES..]), offset));
+                let head = read_head(&self.entries[offset + LENGTH_BYTES..]);
+                self.offsets.push((head, offset));
             }
-            if self.entries.len() + size_of_val(&self.offsets[..]) >= self.run_bytes {
+            let buffered_bytes = self.entries.len() + size_of_val(&self.offsets[..]);
+            if buffered_bytes >= self.run_bytes {
                 store_run.call1((self.take_run(store_run.py()),))?;
             }
             Ok(())
@@ -104,12 +107,14 @@ impl RunBuffer {
         let mut offsets = std::mem::take(&mut self.offsets);
         let get_entry = |offset| read_entry(&entries, offset).unwrap_or_default();
         py.detach(|| {
-            offsets.sort_unstable_by(|left, right| {
-                let compare_entries = || get_entry(left.1).cmp(get_entry(right.1));
-                left.0.cmp(&right.0).then_with(compare_entries)
+            offsets.sort_unstable_by(|(left_head, left_offset), (right_head, right_offset)| {
+                let compare_entries = || get_entry(*left_offset).cmp(get_entry(*right_offset));
+                left_head.cmp(right_head).then_with(compare_entries)
             });
         });
-        let (mut blocks, mut block) = (Vec::new(), Vec::new());
+
+        let mut blocks = Vec::new();
+        let mut block = Vec::new();
         for (number, (_, offset)) in offsets.iter().enumerate() {
             append_entry(&mut block, get_entry(*offset), &[]);
             if block.len() >= self.block_bytes || number + 1 == offsets.len() {
@@ -150,7 +155,7 @@ impl RunReader {
         }
         let entry = read_entry(&self.block, self.offset)
             .filter(|entry| entry.len() > RID_BYTES)
-            .ok_or_else(|| PyValueError::new_err("a block of a run is malformed"))?;
+            .ok_or_else(|| PyValueError::new_err("malformed block in a sorted run"))?;
         self.offset += LENGTH_BYTES + entry.len();
         next.head = read_head(entry);
         entry.clone_into(&mut next.entry);
@@ -158,7 +163,7 @@ impl RunReader {
     }
 }
 
-/// Merges runs. Each is an iterator of blocks, and any method may raise its errors.
+/// Merges sorted runs. Each run is an iterator of blocks, whose errors propagate from any method.
 #[pyclass]
 pub struct RunMerger {
     readers: Vec<RunReader>,
@@ -169,7 +174,8 @@ pub struct RunMerger {
 impl RunMerger {
     #[new]
     fn new(py: Python<'_>, runs: Vec<Py<PyIterator>>) -> PyResult<Self> {
-        let (mut readers, mut heap) = (Vec::new(), BinaryHeap::new());
+        let mut readers = Vec::new();
+        let mut heap = BinaryHeap::new();
         for (run, blocks) in runs.into_iter().enumerate() {
             let mut reader = RunReader {
                 blocks,
@@ -188,11 +194,11 @@ impl RunMerger {
         Ok(RunMerger { readers, heap })
     }
 
-    /// Returns the values of the next keys of an index, in order: about `size` bytes, and nothing
-    /// after its last key. In a DICTIONARY index, the highest record id gets a key.
+    /// Returns the next batch of merged entries for one index, as a dict in key order. The batch has
+    /// about `size` bytes, and is empty once the index is exhausted.
     ///
-    /// In other indexes, a key with two record ids raises the error that `build_duplicate_error`
-    /// returns for the key and both ids.
+    /// If two records have the same key, the highest record id wins in a DICTIONARY index. Any other
+    /// index raises the error returned by `build_duplicate_error(key, first id, second id)`.
     fn take_entries<'py>(
         &mut self,
         plan: IndexPlan,
@@ -201,21 +207,25 @@ impl RunMerger {
     ) -> PyResult<Bound<'py, PyDict>> {
         let py = build_duplicate_error.py();
         let entries = PyDict::new(py);
-        let (mut previous, mut bytes) = (Vec::new(), 0);
+        let mut previous = Vec::new();
+        let mut bytes = 0;
         while let Some(mut lowest) = self.heap.peek_mut() {
             let entry = &lowest.0.entry;
             let (key, value) = entry.split_at(entry.len() - plan.value_bytes());
+            // If the previous entry has the same key, the rest of that entry is its record id.
             match previous.strip_prefix(key) {
-                // A batch ends only before a new key, so no duplicate is in two batches.
+                // A batch ends only before a new key, so duplicates never span two batches.
                 None if bytes >= size || !key.starts_with(&plan.prefix) => break,
-                Some(holder) if !plan.replaces_duplicates => {
-                    let error = build_duplicate_error.call1((key, holder, value))?;
+                Some(previous_rid) if !plan.replaces_duplicates => {
+                    let error = build_duplicate_error.call1((key, previous_rid, value))?;
                     return Err(PyErr::from_value(error));
                 }
                 _ => entries.set_item(PyBytes::new(py, key), PyBytes::new(py, value))?,
             }
             bytes += entry.len();
             previous.clone_from(entry);
+
+            // Replace the top of the heap with the next entry of the same run.
             let next = &mut lowest.0;
             if !self.readers[next.run].read_into(py, next)? {
                 PeekMut::pop(lowest);

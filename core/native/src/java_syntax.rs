@@ -1,9 +1,9 @@
-//! Parses regular expressions of `java.util.regex` into a tree. OrientDB uses them for the patterns
-//! of properties, and the patterns must have the same meaning here.
+//! Parses `java.util.regex` patterns into a syntax tree. OrientDB uses this syntax for property
+//! constraints, and the patterns must have the same meaning here.
 //!
-//! Refused are features that a finite automaton cannot express (look-around, back references,
-//! possessive quantifiers and atomic groups), and patterns that versions of Java read differently.
-//! The errors are shown to users.
+//! The parser rejects features that a finite automaton cannot express (look-around, back references,
+//! possessive quantifiers and atomic groups), and patterns whose meaning depends on the Java version.
+//! Its errors are shown to users. It counts its work in steps, which pattern.rs explains.
 
 use std::sync::LazyLock;
 
@@ -12,12 +12,14 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind, Look};
 /// The limit on recursion, here and in all code that walks the tree.
 const MAX_DEPTH: usize = 100;
 const LINE_ENDS: &str = r"[\n\r\x{85}\x{2028}\x{2029}]";
-/// The steps for looking up a property of Unicode. `Age` takes longest, because it joins tables.
+/// The cost of looking up a Unicode property. `Age` is the slowest, because it merges tables.
 const PROPERTY_STEPS: usize = 30_000;
+const AMBIGUOUS_NEGATION: &str = "nested classes and `&&` are not supported in a negated class";
+const MIXED_OPERAND: &str = "expected either one nested class or plain characters after `&&`";
 
-/// Each character that has other cases, with each of them, ascending.
+/// All pairs of (character, case variant), sorted by character.
 ///
-/// `case_fold_simple` looks up every character of a range, which may have a million.
+/// This avoids `case_fold_simple`, which would look up each of up to a million characters in a range.
 static OTHER_CASES: LazyLock<Vec<(char, char)>> = LazyLock::new(|| {
     let mut pairs = Vec::new();
     let cased = parse_class(r"[\p{Cased}\p{Changes_When_Casemapped}]").expect("a valid class");
@@ -43,15 +45,15 @@ pub struct Syntax {
     pub root: Node,
     pub sets: Vec<ClassUnicode>,
     /// Whether the pattern contains `\b` or `\B`.
-    pub words: bool,
+    pub has_word_boundary: bool,
 }
 
-/// A part of the pattern, with the information that `$` needs.
+/// A parsed part of the pattern, with the flags needed to check that nothing follows `$`.
 struct Fragment {
     node: Node,
-    /// Whether the part contains `$` or `\Z`. In Java, a last line break may follow them. Here,
-    /// nothing may follow.
-    ends: bool,
+    /// Whether the part contains `$` or `\Z`. Java allows a final line break after these anchors,
+    /// but here nothing may follow them.
+    has_end_anchor: bool,
     /// Whether the part can match a character.
     consumes_input: bool,
 }
@@ -67,7 +69,7 @@ struct Parser {
     text: Vec<char>,
     at: usize,
     depth: usize,
-    words: bool,
+    has_word_boundary: bool,
     flags: Flags,
     sets: Vec<ClassUnicode>,
     steps: usize,
@@ -75,13 +77,13 @@ struct Parser {
 
 type Parsed<T> = Result<T, String>;
 
-/// Parses a pattern, and adds the work for that to `steps`, also if the pattern is invalid.
+/// Parses a pattern, and adds the cost of parsing to `steps`, even if the pattern is invalid.
 pub fn parse(text: &str, steps: &mut usize) -> Parsed<Syntax> {
     let mut parser = Parser {
         text: text.chars().collect(),
         at: 0,
         depth: 0,
-        words: false,
+        has_word_boundary: false,
         flags: Flags::default(),
         sets: Vec::new(),
         steps: 0,
@@ -90,12 +92,12 @@ pub fn parse(text: &str, steps: &mut usize) -> Parsed<Syntax> {
     *steps += parser.steps + 300 * parser.at;
     let fragment = fragment?;
     if parser.peek().is_some() {
-        return Err("a `)` closes no group".into());
+        return Err("unmatched `)`".into());
     }
     Ok(Syntax {
         root: fragment.node,
         sets: parser.sets,
-        words: parser.words,
+        has_word_boundary: parser.has_word_boundary,
     })
 }
 
@@ -105,7 +107,7 @@ impl Parser {
     }
 
     fn next(&mut self) -> Parsed<char> {
-        let ch = self.peek().ok_or("it ends too early")?;
+        let ch = self.peek().ok_or("unexpected end of pattern")?;
         self.at += 1;
         Ok(ch)
     }
@@ -130,7 +132,7 @@ impl Parser {
         }
     }
 
-    /// Counts the work of joining or intersecting two sets, and returns the second one.
+    /// Adds the cost of a union or intersection of two sets to `steps`, and returns `b`.
     fn count_merge<'set>(&mut self, a: &ClassUnicode, b: &'set ClassUnicode) -> &'set ClassUnicode {
         self.steps += 4 * (a.ranges().len() + b.ranges().len());
         b
@@ -145,7 +147,7 @@ impl Parser {
         });
         Fragment {
             node: Node::Set(index),
-            ends: false,
+            has_end_anchor: false,
             consumes_input: true,
         }
     }
@@ -155,7 +157,8 @@ impl Parser {
         self.intern_set(set)
     }
 
-    /// Returns a range of characters, with both cases if the flags require it.
+    /// Returns the characters from `first` to `last`, plus their case variants if the `i` flag is set.
+    /// As in Java, only ASCII letters are folded unless the `u` flag is also set.
     fn case_folded_range(&mut self, first: char, last: char) -> ClassUnicode {
         let mut set = ClassUnicode::new([ClassUnicodeRange::new(first, last)]);
         if self.flags.ignore_case && self.flags.unicode_case {
@@ -192,36 +195,39 @@ impl Parser {
             return Ok(branches.remove(0));
         }
         Ok(Fragment {
-            ends: branches.iter().any(|fragment| fragment.ends),
+            has_end_anchor: branches.iter().any(|fragment| fragment.has_end_anchor),
             consumes_input: branches.iter().any(|fragment| fragment.consumes_input),
             node: Node::Alternation(branches.into_iter().map(|fragment| fragment.node).collect()),
         })
     }
 
+    /// Parses one branch: a sequence of items up to the next `|` or `)`, or the end of the pattern.
     fn parse_concat(&mut self) -> Parsed<Fragment> {
-        let (mut nodes, mut ends, mut consumes_input) = (Vec::new(), false, false);
+        let mut nodes = Vec::new();
+        let mut has_end_anchor = false;
+        let mut consumes_input = false;
         while let Some(ch) = self.peek() {
             if ch == '|' || ch == ')' {
                 break;
             }
             for fragment in self.parse_items()? {
-                if ends && fragment.consumes_input {
+                if has_end_anchor && fragment.consumes_input {
                     return Err("only the end of the pattern may follow `$` or `\\Z`".into());
                 }
-                ends |= fragment.ends;
+                has_end_anchor |= fragment.has_end_anchor;
                 consumes_input |= fragment.consumes_input;
                 nodes.push(fragment.node);
             }
         }
         Ok(Fragment {
             node: Node::Concat(nodes),
-            ends,
+            has_end_anchor,
             consumes_input,
         })
     }
 
-    /// Returns the next item with its quantifier. A quotation returns several items, and inline
-    /// flags return none.
+    /// Parses the next item with its quantifier. `\Q...\E` yields one item per quoted character, and
+    /// inline flags yield none.
     fn parse_items(&mut self) -> Parsed<Vec<Fragment>> {
         let mut items = Vec::new();
         if self.consume("\\Q") {
@@ -238,6 +244,7 @@ impl Parser {
         Ok(items)
     }
 
+    /// Parses one item without its quantifier. Returns None for inline flags such as `(?i)`.
     fn parse_item(&mut self) -> Parsed<Option<Fragment>> {
         Ok(Some(match self.next()? {
             '(' => return self.parse_group(),
@@ -247,6 +254,7 @@ impl Parser {
             }
             '.' => {
                 let line_ends = if self.flags.dot_all {
+                    // The empty set, so that `.` matches every character.
                     "[^\\x00-\\x{10FFFF}]"
                 } else {
                     LINE_ENDS
@@ -258,13 +266,12 @@ impl Parser {
             '^' => look(Look::Start),
             '$' => end(),
             '\\' => self.parse_escape()?,
-            ch @ ('*' | '+' | '?' | '{') => {
-                return Err(format!("there is nothing that `{ch}` could repeat"))
-            }
+            ch @ ('*' | '+' | '?' | '{') => return Err(format!("nothing to repeat before `{ch}`")),
             ch => self.literal(ch),
         }))
     }
 
+    /// Parses an escape outside brackets, after the `\`: an assertion, a class or one character.
     fn parse_escape(&mut self) -> Parsed<Fragment> {
         let Some(ch) = self.peek() else {
             return Err("it ends with a single `\\`".into());
@@ -274,7 +281,7 @@ impl Parser {
             'z' => look(Look::End),
             'Z' => end(),
             'b' | 'B' => {
-                self.words = true;
+                self.has_word_boundary = true;
                 look(if ch == 'b' {
                     Look::WordAscii
                 } else {
@@ -294,7 +301,8 @@ impl Parser {
         Ok(assertion)
     }
 
-    /// Reads an escape for a set of characters, after the `\`.
+    /// Parses a class escape such as `\d` or `\p{L}`, after the `\`. An upper-case letter negates the
+    /// class. For any other escape, returns None and consumes nothing.
     fn parse_escaped_set(&mut self) -> Parsed<Option<ClassUnicode>> {
         let Some(ch) = self.peek() else {
             return Ok(None);
@@ -313,73 +321,40 @@ impl Parser {
             _ => return Ok(None),
         };
         self.at += 1;
-        Ok(Some(negated(
-            parse_class(class_text)?,
-            ch.is_ascii_uppercase(),
-        )))
+        let set = parse_class(class_text)?;
+        Ok(Some(negated(set, ch.is_ascii_uppercase())))
     }
 
+    /// Parses the name after `\p` and returns its characters. Supports POSIX classes (`Alpha`), general
+    /// categories (`Lu`, `gc=Lu`), scripts (`sc=Greek`) and Unicode properties (`IsAlphabetic`).
     fn parse_property(&mut self) -> Parsed<ClassUnicode> {
         let name = match self.next()? {
             '{' => self.read_until('}')?,
             ch => ch.to_string(),
         };
-        let cased = [
-            "lower",
-            "upper",
-            "lu",
-            "ll",
-            "lt",
-            "lowercase",
-            "uppercase",
-            "titlecase",
-        ];
-        let bare = name
-            .strip_prefix("Is")
-            .or(name.split('=').nth(1))
-            .unwrap_or(&name);
-        if self.flags.ignore_case && cased.contains(&bare.to_ascii_lowercase().as_str()) {
+        if self.flags.ignore_case && is_case_property(&name) {
             return Err(format!(
-                "versions of Java differ in what `{name}` means without case"
+                "`{name}` is not supported in case-insensitive mode, where its meaning depends on \
+                 the Java version"
             ));
         }
-        let posix = match name.as_str() {
-            "Lower" => "[a-z]",
-            "Upper" => "[A-Z]",
-            "ASCII" => r"[\x00-\x7F]",
-            "Alpha" => "[a-zA-Z]",
-            "Digit" => "[0-9]",
-            "Alnum" => "[a-zA-Z0-9]",
-            "Punct" => "[!-/:-@\\[-`{-~]",
-            "Graph" => "[!-~]",
-            "Print" => "[ -~]",
-            "Blank" => r"[ \t]",
-            "Cntrl" => r"[\x00-\x1F\x7F]",
-            "XDigit" => "[0-9a-fA-F]",
-            "Space" => r"[ \t\n\x0B\f\r]",
-            _ => "",
-        };
-        if !posix.is_empty() {
-            return parse_class(posix);
+        if let Some(class_text) = find_posix_class(&name) {
+            return parse_class(class_text);
         }
-        let category = |name: &str| {
-            let mut letters = name.chars();
-            letters.next().is_some_and(|ch| "LMNZCPS".contains(ch))
-                && letters.next().is_none_or(|ch| ch.is_ascii_lowercase())
-                && letters.next().is_none()
-        };
+
+        // Translate the name to the syntax of the `regex` crate.
         let unicode = match (name.strip_prefix("Is"), name.split_once('=')) {
             (Some(rest), _) => rest.to_string(),
             (_, Some(("script" | "sc", value))) => format!("Script={value}"),
             (_, Some(("general_category" | "gc", value))) => format!("gc={value}"),
-            _ if category(&name) => name.clone(),
+            _ if is_general_category(&name) => name.clone(),
             _ => return Err(format!("the character property `{name}` is not supported")),
         };
         self.steps += PROPERTY_STEPS;
-        let plain = unicode
+        let is_valid_name = unicode
             .chars()
             .all(|ch| ch.is_ascii_alphanumeric() || "_= -".contains(ch));
-        let set = if plain {
+        let set = if is_valid_name {
             parse_class(&format!("\\p{{{unicode}}}")).ok()
         } else {
             None
@@ -403,7 +378,8 @@ impl Parser {
             }
             'x' => self.parse_hexadecimal(2)?,
             'u' => self.parse_hexadecimal(4)?,
-            'c' => char::from_u32(self.next()? as u32 ^ 64).ok_or("`\\c` needs a letter")?,
+            'c' => char::from_u32(self.next()? as u32 ^ 64)
+                .ok_or("`\\c` must be followed by a letter")?,
             ch if ch.is_ascii_alphabetic() => return Err(format!("`\\{ch}` is not supported")),
             ch => ch,
         })
@@ -421,6 +397,8 @@ impl Parser {
         parse_code_point(&digits, 8)
     }
 
+    /// Parses the `count` hexadecimal digits of a `\x` or `\u` escape. A high surrogate is combined
+    /// with the `\u` escape that follows it.
     fn parse_hexadecimal(&mut self, count: usize) -> Parsed<char> {
         let digits = |parser: &mut Self| {
             (0..count)
@@ -434,9 +412,9 @@ impl Parser {
                 match u32::from_str_radix(&digits(self)?, 16) {
                     Ok(low @ 0xDC00..=0xDFFF) => {
                         char::from_u32(0x10000 + ((high - 0xD800) << 10) + (low - 0xDC00))
-                            .ok_or_else(|| "half a character".into())
+                            .ok_or_else(|| "invalid surrogate pair".into())
                     }
-                    _ => Err(format!("`\\u{first}` is half a character")),
+                    _ => Err(format!("`\\u{first}` is an unpaired surrogate")),
                 }
             }
             _ => parse_code_point(&first, 16),
@@ -446,12 +424,16 @@ impl Parser {
     fn enter_nesting(&mut self) -> Parsed<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(format!("its groups are nested more than {MAX_DEPTH} deep"));
+            return Err(format!(
+                "its groups are nested more than {MAX_DEPTH} levels deep"
+            ));
         }
         Ok(())
     }
 
-    /// Reads a group after its `(`. Returns None for flags without a group of their own.
+    /// Parses a group after its `(`. Flags that are set inside the group expire at its end.
+    ///
+    /// Returns None for inline flags such as `(?i)`, which stay in effect in the enclosing group.
     fn parse_group(&mut self) -> Parsed<Option<Fragment>> {
         self.enter_nesting()?;
         let outer_flags = self.flags;
@@ -468,18 +450,20 @@ impl Parser {
                     let is_valid = name.starts_with(|ch: char| ch.is_ascii_alphabetic())
                         && name.chars().all(|ch| ch.is_ascii_alphanumeric());
                     if !is_valid {
-                        return Err(format!("`{name}` is not a name for a group"));
+                        return Err(format!("`{name}` is not a valid group name"));
                     }
                 }
                 _ => {
                     self.at -= 1;
-                    if self.set_flags()? {
+                    let is_flags_only = self.set_flags()?;
+                    if is_flags_only {
                         self.depth -= 1;
                         return Ok(None);
                     }
                 }
             }
         }
+
         let fragment = self.parse_alternation()?;
         if !self.consume(")") {
             return Err("a group is not closed".into());
@@ -489,8 +473,7 @@ impl Parser {
         Ok(Some(fragment))
     }
 
-    /// Reads flags. Returns true if they have no group of their own, and so apply until the
-    /// surrounding group ends.
+    /// Parses and applies flags. Returns true for the form `(?i)`, and false for `(?i:...)`.
     fn set_flags(&mut self) -> Parsed<bool> {
         let mut on = true;
         loop {
@@ -506,6 +489,7 @@ impl Parser {
         }
     }
 
+    /// Wraps `fragment` in the quantifier at the cursor (`*`, `+`, `?` or `{min,max}`), if there is one.
     fn parse_quantifier(&mut self, fragment: Fragment) -> Parsed<Fragment> {
         let (min, max) = match self.peek() {
             Some('*') => (0, None),
@@ -514,9 +498,9 @@ impl Parser {
             Some('{') => {
                 self.at += 1;
                 let text = self.read_until('}')?;
-                let number = |text: &str| match text.parse::<u32>() {
-                    Ok(number) if !text.starts_with('+') => Ok(number),
-                    _ => Err(format!("`{{{text}}}` is not a number of repetitions")),
+                let number = |digits: &str| match digits.parse::<u32>() {
+                    Ok(number) if !digits.starts_with('+') => Ok(number),
+                    _ => Err(format!("`{{{text}}}` is not a valid number of repetitions")),
                 };
                 // The `}` is skipped below, like the other quantifiers.
                 self.at -= 1;
@@ -529,8 +513,9 @@ impl Parser {
             _ => return Ok(fragment),
         };
         self.at += 1;
+
         if max.is_some_and(|max| max < min) {
-            return Err("a repetition has its greater number first".into());
+            return Err("the minimum of a repetition exceeds its maximum".into());
         }
         match self.peek() {
             Some('+') => return Err("possessive quantifiers are not supported".into()),
@@ -540,9 +525,9 @@ impl Parser {
             _ => {}
         }
         if let Some(ch @ ('*' | '+' | '?' | '{')) = self.peek() {
-            return Err(format!("there is nothing that `{ch}` could repeat"));
+            return Err(format!("nothing to repeat before `{ch}`"));
         }
-        if fragment.ends && fragment.consumes_input && max != Some(1) {
+        if fragment.has_end_anchor && fragment.consumes_input && max != Some(1) {
             return Err("a group with `$` or `\\Z` cannot be repeated".into());
         }
         Ok(Fragment {
@@ -551,32 +536,29 @@ impl Parser {
         })
     }
 
-    /// Reads a class in brackets, after its `[`.
+    /// Parses a character class after its `[`, including negation, nested classes and `&&`
+    /// (intersection). A `]` at the very start is a literal character.
     fn parse_bracket_class(&mut self) -> Parsed<ClassUnicode> {
         self.enter_nesting()?;
         let negate = self.consume("^");
         let mut set = ClassUnicode::empty();
         let mut empty = true;
-        // Java up to 8 and later versions negate different parts of such classes.
-        let plain = |negate: bool| match negate {
-            true => {
-                Err("a class within a negated class, or `&&` there, is not supported".to_string())
-            }
-            false => Ok(()),
-        };
         loop {
-            match self.next().map_err(|_| "a class is not closed")? {
+            match self.next().map_err(|_| "a character class is not closed")? {
                 ']' if !empty => break,
+                // Java 8 and Java 9 disagree on which parts of such classes are negated.
+                '[' if negate => return Err(AMBIGUOUS_NEGATION.into()),
                 '[' => {
-                    plain(negate)?;
                     let inner = self.parse_bracket_class()?;
                     set.union(self.count_merge(&set, &inner));
                 }
                 '&' if self.peek() == Some('&') => {
-                    plain(negate)?;
+                    if negate {
+                        return Err(AMBIGUOUS_NEGATION.into());
+                    }
                     self.at += 1;
                     if empty {
-                        return Err("`&&` has nothing before it".into());
+                        return Err("missing operand before `&&`".into());
                     }
                     let operand = self.parse_operand()?;
                     set.intersect(self.count_merge(&set, &operand));
@@ -592,26 +574,28 @@ impl Parser {
         Ok(negated(set, negate))
     }
 
-    /// Reads the operand after `&&`: one class in brackets, or characters and ranges.
+    /// Parses the right operand of `&&`, up to the next `&&` or `]`. It is either one nested class, or
+    /// a list of characters and ranges.
     fn parse_operand(&mut self) -> Parsed<ClassUnicode> {
-        let ends = |parser: &Self| match parser.peek() {
+        let is_at_end = |parser: &Self| match parser.peek() {
             Some('&') => parser.text.get(parser.at + 1) == Some(&'&'),
             ch => ch == Some(']'),
         };
         if self.consume("[") {
             let set = self.parse_bracket_class()?;
-            return match ends(self) {
-                true => Ok(set),
-                false => Err("after `&&` there is either one class or characters".into()),
-            };
+            if !is_at_end(self) {
+                return Err(MIXED_OPERAND.into());
+            }
+            return Ok(set);
         }
+
         let mut set = ClassUnicode::empty();
         if self.peek() == Some('&') {
             return Err("a third `&` after `&&` is not supported".into());
         }
-        while !ends(self) {
-            match self.next().map_err(|_| "a class is not closed")? {
-                '[' => return Err("after `&&` there is either one class or characters".into()),
+        while !is_at_end(self) {
+            match self.next().map_err(|_| "a character class is not closed")? {
+                '[' => return Err(MIXED_OPERAND.into()),
                 ch => {
                     let range = self.parse_range(ch)?;
                     set.union(self.count_merge(&set, &range));
@@ -619,12 +603,13 @@ impl Parser {
             }
         }
         if set.ranges().is_empty() {
-            return Err("`&&` has nothing after it".into());
+            return Err("missing operand after `&&`".into());
         }
         Ok(set)
     }
 
-    /// Reads a character of a class, or a range that starts with it.
+    /// Parses one member of a character class: a character, a range such as `a-z`, or a class escape
+    /// such as `\d`. `ch` is its first character, which the caller has already consumed.
     fn parse_range(&mut self, ch: char) -> Parsed<ClassUnicode> {
         let first = if ch == '\\' {
             if let Some(set) = self.parse_escaped_set()? {
@@ -634,9 +619,9 @@ impl Parser {
         } else {
             ch
         };
-        let ranged = self.peek() == Some('-')
+        let is_range = self.peek() == Some('-')
             && !matches!(self.text.get(self.at + 1), None | Some('[' | ']'));
-        if !ranged {
+        if !is_range {
             return Ok(self.case_folded_range(first, first));
         }
         self.at += 1;
@@ -645,23 +630,63 @@ impl Parser {
             ch => ch,
         };
         if last < first {
-            return Err(format!("the range `{first}-{last}` is the wrong way round"));
+            return Err(format!("the range `{first}-{last}` is out of order"));
         }
         Ok(self.case_folded_range(first, last))
     }
 }
 
+/// Whether a property selects letters by their case, like `Lu`, `IsLowercase` or `gc=Ll`.
+fn is_case_property(name: &str) -> bool {
+    let bare_name = name
+        .strip_prefix("Is")
+        .or(name.split('=').nth(1))
+        .unwrap_or(name);
+    matches!(
+        bare_name.to_ascii_lowercase().as_str(),
+        "lower" | "upper" | "lu" | "ll" | "lt" | "lowercase" | "uppercase" | "titlecase"
+    )
+}
+
+/// Whether a name has the form of a Unicode general category, like `L` or `Nd`.
+fn is_general_category(name: &str) -> bool {
+    let mut letters = name.chars();
+    letters.next().is_some_and(|ch| "LMNZCPS".contains(ch))
+        && letters.next().is_none_or(|ch| ch.is_ascii_lowercase())
+        && letters.next().is_none()
+}
+
+/// Returns one of Java's POSIX classes in the syntax of the `regex` crate.
+fn find_posix_class(name: &str) -> Option<&'static str> {
+    Some(match name {
+        "Lower" => "[a-z]",
+        "Upper" => "[A-Z]",
+        "ASCII" => r"[\x00-\x7F]",
+        "Alpha" => "[a-zA-Z]",
+        "Digit" => "[0-9]",
+        "Alnum" => "[a-zA-Z0-9]",
+        "Punct" => "[!-/:-@\\[-`{-~]",
+        "Graph" => "[!-~]",
+        "Print" => "[ -~]",
+        "Blank" => r"[ \t]",
+        "Cntrl" => r"[\x00-\x1F\x7F]",
+        "XDigit" => "[0-9a-fA-F]",
+        "Space" => r"[ \t\n\x0B\f\r]",
+        _ => return None,
+    })
+}
+
 fn look(look: Look) -> Fragment {
     Fragment {
         node: Node::Look(look),
-        ends: false,
+        has_end_anchor: false,
         consumes_input: false,
     }
 }
 
 fn end() -> Fragment {
     Fragment {
-        ends: true,
+        has_end_anchor: true,
         ..look(Look::End)
     }
 }
@@ -677,7 +702,7 @@ fn parse_code_point(digits: &str, radix: u32) -> Parsed<char> {
     let is_valid = !digits.is_empty() && digits.chars().all(|ch| ch.is_digit(radix));
     let code = u32::from_str_radix(digits, radix).ok().filter(|_| is_valid);
     code.and_then(char::from_u32)
-        .ok_or_else(|| format!("`{digits}` is not the number of a character"))
+        .ok_or_else(|| format!("`{digits}` is not a valid character code"))
 }
 
 /// Returns the set for a class in the syntax of the `regex` crate.

@@ -1,7 +1,7 @@
-//! Checks the tokens and values of JSON strictly.
+//! A strict JSON scanner, which validates and skips values without building them in memory.
 //!
-//! Each function expects a token at `at`. It returns the position after the token, or None if the
-//! token is incomplete or invalid.
+//! Each `skip_*` function expects a token at offset `at`. It returns the offset after the token, or
+//! None if the token is incomplete or invalid.
 
 use std::borrow::Cow;
 
@@ -38,7 +38,7 @@ pub fn skip_string(data: &[u8], at: usize) -> Option<usize> {
 
 /// Skips to the next quote, backslash or control character, or to the last seven bytes.
 ///
-/// Most bytes of a document are in strings, so this tests eight at once. See "Determine if a word has
+/// Most bytes of a document are in strings, so this tests eight at a time. See "Determine if a word has
 /// a byte less than n" in Sean Anderson's Bit Twiddling Hacks. The lowest match is exact.
 fn skip_plain_words(data: &[u8], mut at: usize) -> usize {
     let repeat = |byte: u8| u64::from_le_bytes([byte; 8]);
@@ -60,9 +60,9 @@ fn skip_escape(data: &[u8], at: usize) -> Option<usize> {
         b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => Some(at + 2),
         b'u' => match code_unit(data, at + 2)? {
             0xd800..=0xdbff => {
-                let low = data.get(at + 6..at + 8)? == b"\\u"
+                let has_low_surrogate = data.get(at + 6..at + 8)? == b"\\u"
                     && (0xdc00..=0xdfff).contains(&code_unit(data, at + 8)?);
-                low.then_some(at + 12)
+                has_low_surrogate.then_some(at + 12)
             }
             0xdc00..=0xdfff => None,
             _ => Some(at + 6),
@@ -78,7 +78,7 @@ pub fn code_unit(data: &[u8], at: usize) -> Option<u32> {
     })
 }
 
-/// Returns the text of a checked string with its quotes, or None for any other value.
+/// Decodes a validated JSON string, given with its quotes. Returns None for any other value.
 pub fn decode_string(json: &[u8]) -> Option<Cow<'_, str>> {
     let mut rest = std::str::from_utf8(json.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok()?;
     if !json.contains(&b'\\') {
@@ -113,7 +113,7 @@ fn decode_escape(escape: &[u8]) -> Option<char> {
     }
 }
 
-/// Appends a text as a JSON string.
+/// Appends `text` as a JSON string.
 pub fn push_string(text: &str, json: &mut Vec<u8>) {
     json.push(b'"');
     let (plain, rest) = text
@@ -168,10 +168,11 @@ pub fn skip_literal(data: &[u8], at: usize) -> Option<usize> {
         .map(|word| at + word.len())
 }
 
-/// Checks an object whose values have at most `remaining_depth` levels.
+/// Validates the JSON object at `at`, and returns the offset after it. Its values may be nested up
+/// to `remaining_depth` levels.
 ///
-/// `visit_field` gets each name with its quotes, and the data from the value on. It returns whether both
-/// are valid.
+/// `visit_field` receives each quoted field name, and the rest of `data` starting at the field's
+/// value. If it returns false, the object is treated as invalid.
 pub fn skip_object(
     data: &[u8],
     at: usize,

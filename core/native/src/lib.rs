@@ -1,15 +1,18 @@
-//! Code that would be too slow in Python, and libraries that exist only in Rust.
+//! The `quiesce_core._native` extension: code that would be too slow in Python, and bindings to
+//! libraries that exist only in Rust.
 //!
 //! * A thin binding to raft-rs. It adds a storage view over entries in memory, and batches calls.
-//!   raft-rs makes all protocol decisions, and the caller does all input and output.
-//! * Loops over many records: `export` reads and writes OrientDB exports, `index_keys` computes the
-//!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
-//!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
-//!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
-//!   the columns of a Parquet export. `delta` finds those that have changed since a snapshot.
-//!   `index_sort` sorts their index entries.
+//!   raft-rs makes all protocol decisions, and the caller does all I/O. Start reading at `core`.
+//! * Loops over many records:
+//!   * `record` prepares records for the store, and `scan` packs them into read responses.
+//!   * `checksum` hashes records, and `change` encodes them for the change log.
+//!   * `index_keys` computes index keys, and `index_sort` sorts index entries.
+//!   * `segment` converts records to and from the snapshot format, and `delta` finds the records
+//!     that changed since a snapshot.
+//!   * `export` reads and writes OrientDB exports, and `columns` builds columns for Parquet exports.
 //! * `graph` edits the links in the bodies of vertices and edges.
-//! * `memory_limit` counts what Python allocates for one SQL statement.
+//! * `pattern` matches Java regular expressions in linear time.
+//! * `memory_limit` limits the memory that Python allocates for one SQL statement.
 
 mod admission;
 mod change;
@@ -41,11 +44,11 @@ mod wire;
 
 use pyo3::prelude::*;
 
-/// Prints a message to stderr before `panic = "abort"` ends the process.
+/// Prints a message to stderr before `panic = "abort"` terminates the process.
 fn announce_panics() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        eprintln!("quiesce: the native part cannot go on; the process ends");
+        eprintln!("quiesce: fatal error in the native extension; aborting");
         default(info);
     }));
 }

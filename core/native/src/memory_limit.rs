@@ -1,12 +1,13 @@
-//! Limits the memory that Python allocates for one piece of work. Estimates of sizes would miss
-//! some cases, and in `quiesce web` one such statement would harm all users.
+//! Limits the memory that Python allocates for one task, such as an SQL statement. It tracks real
+//! allocations, because size estimates would miss some cases, and in `quiesce web` one runaway
+//! statement would affect all users.
 //!
-//! Python takes all its memory from two allocators: arenas for small objects, and the raw allocator for
-//! all others. The first `MemoryLimit` wraps both, as `tracemalloc` does. Small objects cost nothing,
-//! because only their arenas are counted.
+//! Python gets all its memory from two allocators: arenas for small objects, and the raw allocator for
+//! everything else. The first `MemoryLimit` hooks both, as `tracemalloc` does. Small objects incur no
+//! overhead, because only their arenas are counted.
 //!
-//! Many C extensions crash if a small allocation fails. So only a huge one fails. Above the limit, any
-//! other one succeeds, and the thread gets a `MemoryError` between two instructions.
+//! Many C extensions crash if a small allocation fails, so only huge allocations fail above the limit.
+//! Smaller ones succeed, and the thread then gets a `MemoryError` between two bytecode instructions.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -18,15 +19,15 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use pyo3::ffi;
 use pyo3::prelude::*;
 
-/// More than any record or message.
+/// Larger than any record or message.
 const HUGE_BYTES: usize = 32 << 20;
-/// The code that handles the error needs memory, too. It gets the next error after so many more bytes.
+/// Error handlers need memory too, so they may allocate this much before the next `MemoryError`.
 const GRACE_BYTES: usize = 4 << 20;
 const RAW_DOMAIN: c_int = 0;
 
 type Block = *mut c_void;
 
-/// `PyMemAllocatorEx`. The context is a number, so that threads may share it.
+/// `PyMemAllocatorEx`. The context pointer is declared as an integer, so that threads may share it.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct RawAllocator {
@@ -72,7 +73,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<Account>>> = const { RefCell::new(None) };
 }
 
-/// The memory of one piece of work, which may run in several steps.
+/// The memory budget of one task, which may span several calls.
 #[pyclass(frozen)]
 pub struct MemoryLimit(Arc<Account>);
 
@@ -88,7 +89,8 @@ impl MemoryLimit {
         }))
     }
 
-    /// Calls a function, and counts what this thread allocates meanwhile until it is freed.
+    /// Calls a function. Memory that this thread allocates during the call is charged to the budget
+    /// until it is freed.
     fn call<'py>(&self, function: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         let outer = CURRENT.replace(Some(self.0.clone()));
         let result = function.call0();
@@ -97,11 +99,12 @@ impl MemoryLimit {
     }
 }
 
+/// Replaces Python's raw and arena allocators with counting wrappers. Must run only once.
 fn install_hooks() {
     let mut raw = std::mem::MaybeUninit::uninit();
     let mut arenas = std::mem::MaybeUninit::uninit();
-    // SAFETY: the caller holds the interpreter lock. The hooks pass each call to the original allocator
-    // with its own context, so earlier blocks stay valid, and so do calls of other threads meanwhile.
+    // SAFETY: the caller holds the GIL. The hooks forward each call to the original allocator with
+    // its original context, so existing blocks and concurrent calls from other threads remain valid.
     unsafe {
         PyMem_GetAllocator(RAW_DOMAIN, raw.as_mut_ptr());
         PyObject_GetArenaAllocator(arenas.as_mut_ptr());
@@ -124,14 +127,19 @@ fn install_hooks() {
 }
 
 fn original() -> &'static (RawAllocator, ArenaAllocator) {
-    ORIGINAL.get().expect("it is set before the hooks")
+    ORIGINAL
+        .get()
+        .expect("ORIGINAL is set before the hooks are installed")
 }
 
 fn lock_blocks() -> MutexGuard<'static, Blocks> {
     BLOCKS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Allocates a block, and counts it if this thread has an account. Returns null if it is refused.
+/// Allocates a block, and charges it to this thread's account, if there is one.
+///
+/// Above the limit, a huge allocation returns null. A smaller one succeeds, because C extensions may
+/// crash otherwise, but schedules a `MemoryError` and raises the limit for the error handler.
 fn allocate_counted(size: usize, allocate: impl FnOnce() -> Block) -> Block {
     let Ok(Some(account)) = CURRENT.try_with(|current| current.borrow().clone()) else {
         return allocate();
@@ -141,7 +149,7 @@ fn allocate_counted(size: usize, allocate: impl FnOnce() -> Block) -> Block {
         if size >= HUGE_BYTES {
             return null_mut();
         }
-        // SAFETY: the second call needs the interpreter lock, and the first one checks for it.
+        // SAFETY: `PyThreadState_SetAsyncExc` requires the GIL, which `PyGILState_Check` confirms.
         unsafe {
             if PyGILState_Check() == 1 {
                 account.limit.store(needed + GRACE_BYTES, Relaxed);
@@ -161,7 +169,8 @@ fn count_block(block: Block, size: usize, account: Arc<Account>) {
     lock_blocks().insert(block as usize, (size, account));
 }
 
-/// Call this before the block is freed. After that, another thread may get its address.
+/// Refunds a block to its account. Call this before freeing the block, because another thread may
+/// reuse the address afterwards.
 fn forget_block(block: Block) -> Option<(usize, Arc<Account>)> {
     let (size, account) = lock_blocks().remove(&(block as usize))?;
     account.used.fetch_sub(size, Relaxed);
@@ -181,6 +190,7 @@ unsafe extern "C" fn raw_calloc(context: usize, count: usize, size: usize) -> Bl
 unsafe extern "C" fn raw_realloc(context: usize, old: Block, size: usize) -> Block {
     let counted = forget_block(old);
     let block = allocate_counted(size, || (original().0.realloc)(context, old, size));
+    // A failed realloc leaves the old block allocated.
     if let (true, Some((old_size, account))) = (block.is_null(), counted) {
         count_block(old, old_size, account);
     }

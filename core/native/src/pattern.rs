@@ -1,15 +1,14 @@
-//! Regular expressions with a matching time that is linear in the length of the text, for every
-//! pattern.
+//! Regular expressions that match in linear time, whatever the pattern is.
 //!
-//! A pattern becomes a complete deterministic automaton, which needs exactly one step for each
-//! character. Patterns with a too large automaton are refused. All limits are constants, so every
-//! replica decides the same.
+//! A pattern is compiled to a full deterministic automaton (DFA), which takes exactly one transition
+//! per character. Patterns whose DFA would be too large are rejected. All limits are constants, so
+//! every replica reaches the same decision.
 //!
 //! Characters that no part of the pattern distinguishes share one symbol, which is a byte. So
 //! `\p{L}{1,100}` needs a hundred states. An automaton over UTF-8 would need twenty thousand.
 //!
-//! The work of compiling is counted in steps. A step takes 10 ns at most. Their number depends on
-//! the text alone.
+//! The cost of compiling is measured in steps, each of which takes at most 10 ns. Unlike elapsed
+//! time, the number of steps depends only on the pattern.
 
 use std::collections::HashMap;
 
@@ -27,7 +26,7 @@ use crate::java_syntax::{parse, parse_class, Node, Syntax};
 const MAX_CHARACTERS: usize = 4_096;
 /// The size of a transition in the automaton.
 const TRANSITION_BYTES: usize = 4;
-const TOO_LARGE: &str = "its automaton would be too large: use fewer or smaller repetitions";
+const TOO_LARGE: &str = "the compiled pattern would be too large: use fewer or smaller repetitions";
 const TOO_SLOW: &str = "it takes too long to compile: use fewer classes and smaller repetitions";
 
 /// A pattern that must match the whole text, like `String.matches` in Java.
@@ -54,11 +53,11 @@ impl Pattern {
     }
 }
 
-/// Compiles a pattern, without the interpreter lock.
+/// Compiles a pattern with the GIL released.
 ///
 /// Args:
 /// * `max_bytes`: the maximum size of the automaton.
-/// * `max_steps`: give up if the work exceeds this. None: only `max_bytes` limits the work.
+/// * `max_steps`: give up if the cost exceeds this. With None, only `max_bytes` limits the cost.
 ///
 /// Returns the pattern or the reason why it cannot be used, and the number of steps. If that number
 /// is at most `max_steps`, the limit had no effect on the result.
@@ -68,7 +67,8 @@ pub fn build_pattern<'py>(
     max_bytes: usize,
     max_steps: Option<usize>,
 ) -> PyResult<(Bound<'py, PyAny>, usize)> {
-    let (py, text) = (text.py(), text.to_string_lossy());
+    let py = text.py();
+    let text = text.to_string_lossy();
     let mut steps = 0;
     let max_steps = max_steps.unwrap_or(usize::MAX);
     let result = match py.detach(|| compile(&text, max_bytes, max_steps, &mut steps)) {
@@ -78,8 +78,11 @@ pub fn build_pattern<'py>(
     Ok((result, steps))
 }
 
-/// Adds the work of each stage to `steps`. The length of the text bounds the work of the parser.
-/// Each later stage begins only if the steps that are left allow it.
+/// Compiles a pattern in four stages: syntax tree, symbol table, NFA and DFA.
+///
+/// Each stage adds its estimated cost to `steps`, even if it fails. The pattern length bounds the cost
+/// of parsing, and the later stages must fit within `max_steps`. `max_bytes` limits the DFA size.
+/// The error is a message for the user.
 fn compile(
     text: &str,
     max_bytes: usize,
@@ -92,9 +95,11 @@ fn compile(
     let Syntax {
         root,
         mut sets,
-        words,
+        has_word_boundary,
     } = parse(text, steps)?;
-    if words {
+
+    // Map the characters to one-byte symbols. `\b` needs the word characters as an additional set.
+    if has_word_boundary {
         sets.push(parse_class(r"[\p{L}\p{Nd}\p{Mn}_]")?);
     }
     let ranges: usize = sets.iter().map(|set| set.ranges().len()).sum();
@@ -102,7 +107,8 @@ fn compile(
     if *steps > max_steps {
         return Err(TOO_SLOW.into());
     }
-    let symbols = Symbols::new(&sets, words)?;
+    let symbols = Symbols::new(&sets, has_word_boundary)?;
+
     let config = thompson::Config::new()
         .utf8(false)
         .nfa_size_limit(Some(2 * max_bytes))
@@ -112,7 +118,9 @@ fn compile(
         .build_from_hir(&build_hir(&root, &symbols));
     *steps += nfa.as_ref().map_or(2 * max_bytes, |nfa| nfa.memory_usage());
     let nfa = nfa.map_err(|_| TOO_LARGE)?;
-    // To compute a transition, the engine visits the active states before and after it.
+
+    // Building the DFA can only be limited by size, so convert the remaining steps to bytes. Each
+    // transition costs a visit to the NFA states that are active before and after it.
     let (width, _) = measure_width(&root, &symbols, true);
     let transition_steps = 20 + width.min(nfa.memory_usage() / 32);
     let affordable_transitions = max_steps.saturating_sub(*steps) / transition_steps;
@@ -133,6 +141,7 @@ fn compile(
     if *steps > max_steps {
         return Err(TOO_SLOW.into());
     }
+
     let automaton = automaton.map_err(|_| TOO_LARGE)?;
     let start = automaton
         .start_state(&start::Config::new().anchored(Anchored::Yes))
@@ -144,29 +153,34 @@ fn compile(
     })
 }
 
-/// Returns an upper bound for the states of a node that are active at the same time, and the length
-/// of its matches if all have the same.
+/// Returns (width, length) for a syntax node, to estimate the cost of building the DFA.
 ///
-/// `has_one_start`: all matches of the node begin at the same character of the text.
+/// The width is an upper bound on the node's NFA states that can be active at the same time. The
+/// length is the number of characters that the node matches, or None if that varies.
+/// `has_one_start` is true if the node can only start matching at one offset of the input.
 fn measure_width(node: &Node, symbols: &Symbols, has_one_start: bool) -> (usize, Option<usize>) {
     match node {
         // The engine searches the ranges of a set one by one.
         Node::Set(set) => (2 + symbols.sets[*set].ranges().len() / 4, Some(1)),
         Node::Look(_) => (2, Some(0)),
         Node::Concat(nodes) => nodes.iter().fold((1, Some(0)), |(width, length), node| {
-            let next = measure_width(node, symbols, has_one_start && length.is_some());
-            let length = length.zip(next.1).and_then(|(a, b)| a.checked_add(b));
-            (width.saturating_add(next.0), length)
+            let (next_width, next_length) =
+                measure_width(node, symbols, has_one_start && length.is_some());
+            let length = length.zip(next_length).and_then(|(a, b)| a.checked_add(b));
+            (width.saturating_add(next_width), length)
         }),
         Node::Alternation(nodes) => nodes
             .iter()
             .map(|node| measure_width(node, symbols, has_one_start))
-            .reduce(|a, b| (a.0.saturating_add(b.0), a.1.filter(|_| a.1 == b.1)))
+            .reduce(|(width, length), (next_width, next_length)| {
+                let common_length = length.filter(|_| length == next_length);
+                (width.saturating_add(next_width), common_length)
+            })
             .unwrap_or((1, None)),
         Node::Repeat(node, min, max) => {
             let (width, length) = measure_width(node, symbols, false);
             let copies = match length {
-                // One copy ends where the next one begins, as in `.{1,1000}`.
+                // Fixed-length repetitions, as in `.{1,1000}`, overlap only at their boundaries.
                 Some(1..) if has_one_start => 2,
                 _ => max.unwrap_or(*min).max(1) as usize,
             };
@@ -179,7 +193,7 @@ fn measure_width(node: &Node, symbols: &Symbols, has_one_start: bool) -> (usize,
     }
 }
 
-/// Returns the pattern with symbols instead of characters.
+/// Converts a syntax tree to the `regex` crate's representation, with symbols instead of characters.
 fn build_hir(node: &Node, symbols: &Symbols) -> Hir {
     let all = |nodes: &[Node]| nodes.iter().map(|node| build_hir(node, symbols)).collect();
     match node {
@@ -206,12 +220,13 @@ struct Symbols {
 }
 
 impl Symbols {
-    /// Gives one symbol to all characters that are in the same sets.
+    /// Assigns one symbol (a byte) to each group of characters that belong to exactly the same `sets`.
+    /// Fails if there are more groups than bytes.
     ///
-    /// With `words`, the last set contains the word characters. Their symbols are bytes that the
-    /// engine also treats as word characters.
-    fn new(sets: &[ClassUnicode], words: bool) -> Result<Self, String> {
-        // The characters at which a set starts or ends.
+    /// With `has_word_boundary`, the last set contains the word characters. Their symbols are bytes
+    /// that the regex engine also treats as word characters, so that `\b` works on symbols.
+    fn new(sets: &[ClassUnicode], has_word_boundary: bool) -> Result<Self, String> {
+        // (code point, set number) for every point where a range of a set starts or ends.
         let mut changes: Vec<(u32, usize)> = Vec::new();
         for (number, set) in sets.iter().enumerate() {
             for range in set.iter() {
@@ -220,11 +235,16 @@ impl Symbols {
             }
         }
         changes.sort_unstable();
-        let letter = |byte: &u8| words && (byte.is_ascii_alphanumeric() || *byte == b'_');
-        let mut letters = (0..=u8::MAX).filter(letter);
-        let mut others = (0..=u8::MAX).filter(|byte| !letter(byte));
+
+        let is_word_byte =
+            |byte: &u8| has_word_boundary && (byte.is_ascii_alphanumeric() || *byte == b'_');
+        let mut word_symbols = (0..=u8::MAX).filter(is_word_byte);
+        let mut other_symbols = (0..=u8::MAX).filter(|byte| !is_word_byte(byte));
         let mut symbol_by_membership: HashMap<Vec<u64>, u8> = HashMap::new();
         let mut symbol_sets = vec![ClassBytes::empty(); sets.len()];
+
+        // Sweep over these points in order. `membership` is a bitmap of the sets that contain the
+        // code point `at`, and each distinct bitmap gets a new symbol.
         let mut membership = vec![0u64; sets.len().div_ceil(64)];
         let mut from = Vec::new();
         let mut changes = changes.into_iter().peekable();
@@ -237,12 +257,12 @@ impl Symbols {
             let symbol = match symbol_by_membership.get(&membership) {
                 Some(symbol) => *symbol,
                 None => {
-                    let free = if words && is_in(sets.len() - 1) {
-                        letters.next()
+                    let free = if has_word_boundary && is_in(sets.len() - 1) {
+                        word_symbols.next()
                     } else {
-                        others.next()
+                        other_symbols.next()
                     };
-                    let symbol = free.ok_or("it tells too many characters apart")?;
+                    let symbol = free.ok_or("it uses too many distinct characters or classes")?;
                     symbol_by_membership.insert(membership.clone(), symbol);
                     for (number, set) in symbol_sets.iter_mut().enumerate() {
                         if is_in(number) {
@@ -258,6 +278,7 @@ impl Symbols {
                 None => break,
             }
         }
+
         let mut symbols = Symbols {
             ascii: [0; 128],
             from,

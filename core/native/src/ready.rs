@@ -1,4 +1,5 @@
-//! The actions that the core requests, as plain values, so that Python gets them in one call.
+//! The actions that the Raft core requests from its caller: entries to persist or apply, and messages
+//! to send. They are converted to plain values, so that Python fetches them in one call.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
@@ -11,19 +12,19 @@ type SnapshotParts = (u64, u64, Py<PyBytes>, Vec<u64>, Vec<u64>);
 
 #[pyclass(frozen, get_all, module = "quiesce_core._native")]
 pub struct Ready {
-    /// [(to, message)] that may be sent at once.
+    /// [(to, message)] that may be sent immediately.
     messages: Py<PyList>,
     /// [(to, index, message)] with state transfers.
     snapshots: Py<PyList>,
     /// [(to, message)] that may be sent only after everything in this ready is on disk.
     persisted_messages: Py<PyList>,
-    /// [(index, term, encoded entry)] to write. They replace all entries from the index of the
-    /// first one on.
+    /// [(index, term, encoded entry)] to persist. They replace any entries at the same or higher
+    /// indexes.
     entries: Py<PyList>,
     /// (term, vote, commit) if it changed.
     hard_state: Option<(u64, u64, u64)>,
     must_sync: bool,
-    /// Entries up to this index may be applied. 0: no further entries.
+    /// Entries up to this index may be applied. 0 if there are no newly committed entries.
     committed: u64,
     /// [(index, context)].
     read_states: Py<PyList>,
@@ -38,6 +39,8 @@ pub struct Ready {
 }
 
 impl Ready {
+    /// Converts a raft-rs `Ready` to Python values. Moves its messages, read states and committed
+    /// entries out, but leaves the new entries and the state transfer for `RaftCore::advance`.
     pub fn from_raft(
         py: Python<'_>,
         ready: &mut raft::Ready,
@@ -88,7 +91,7 @@ pub struct LightReady {
     committed: u64,
     /// The commit index if it changed. It need not be written separately.
     commit: Option<u64>,
-    /// The same as in `Ready`.
+    /// See `Ready::commit_first`.
     commit_first: bool,
 }
 

@@ -1,4 +1,7 @@
-//! Prepares many records at once for the store; docs/formats/record.md.
+//! Validates and encodes batches of records for the store. See docs/formats/record.md.
+//!
+//! This is the fast path for plain documents, which `is_plain` can prove to be valid. All other
+//! documents are left to the caller's slower check.
 
 use std::cell::Cell;
 
@@ -25,7 +28,7 @@ const VERTEX_KEY_VALUES: u32 = 2;
 
 /// The name of a unique index, and a key as a JSON array.
 type VertexKey<'data> = (&'data str, &'data [u8]);
-/// The keys by which an edge names its vertices `out` and `in`.
+/// The index keys by which a new edge specifies its `out` and `in` vertices.
 type EndKeys<'data> = (Option<VertexKey<'data>>, Option<VertexKey<'data>>);
 type CreatedRecords<'py> = (Bound<'py, PyDict>, Bound<'py, PyBytes>, Bound<'py, PyDict>);
 
@@ -48,23 +51,26 @@ impl CreatedDocument<'_> {
         self.body.len() + count_key_bytes(out_key) + count_key_bytes(in_key)
     }
 }
+
 /// RECORD_KIND_DOCUMENT
 pub const DOCUMENT: u8 = 1;
 
 /// The size of version and kind, which precede the body.
 pub const HEADER_BYTES: usize = 5;
-/// Far below the limit of the store. The caller checks deeper bodies.
+/// Far below the store's nesting limit. The caller checks deeper bodies.
 const MAX_DEPTH: usize = 100;
 /// The maximum length of a number in a document, with sign, point and leading zeros. Python reads
 /// integers of up to 4,300 digits.
 const MAX_NUMBER_CHARACTERS: usize = 4_000;
 /// Arithmetic with a larger exponent needs gigabytes: 1e999999999 has a billion digits.
 const MAX_EXPONENT_DIGITS: usize = 4;
+/// How much of an out-of-bounds number is quoted in an error.
+const MAX_SHOWN_CHARACTERS: usize = 40;
 
 /// Returns the indexes of the bodies that need a slower check by the caller.
 ///
-/// These bodies may not be JSON objects in UTF-8, may have a number that is out of bounds, or may
-/// have an invalid reserved key.
+/// Such a body might not be a JSON object in UTF-8, or might contain an out-of-bounds number or an
+/// invalid reserved key.
 #[pyfunction]
 pub fn doubtful_bodies(bodies: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
     let mut doubtful = Vec::new();
@@ -76,8 +82,8 @@ pub fn doubtful_bodies(bodies: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
     Ok(doubtful)
 }
 
-/// Returns the first number of a document that is out of bounds, shortened if it is long. The body
-/// must be valid JSON.
+/// Returns the first number in a document that is too long or whose exponent is too large, truncated
+/// for use in an error message. The body must be valid JSON.
 #[pyfunction]
 pub fn excessive_number(body: &[u8]) -> Option<String> {
     let mut at = 0;
@@ -94,7 +100,7 @@ pub fn excessive_number(body: &[u8]) -> Option<String> {
                     at += 1;
                 }
                 if is_excessive(&body[begin..at]) {
-                    let shown = &body[begin..at.min(begin + 40)];
+                    let shown = &body[begin..at.min(begin + MAX_SHOWN_CHARACTERS)];
                     return Some(String::from_utf8_lossy(shown).into_owned());
                 }
             }
@@ -132,8 +138,8 @@ fn is_excessive(number: &[u8]) -> bool {
     number.len() > MAX_NUMBER_CHARACTERS || digits > MAX_EXPONENT_DIGITS
 }
 
-/// Returns records as keys and values of the store. `cluster` is the start of each key: database id
-/// and cluster id.
+/// Encodes records as a dict of store keys and values. `cluster` is the key prefix: database id and
+/// record cluster id.
 #[pyfunction]
 pub fn stored_records<'py>(
     py: Python<'py>,
@@ -151,17 +157,17 @@ pub fn stored_records<'py>(
     Ok(records)
 }
 
-/// Returns the records that a write creates, as keys and values of the store, and the encoded items of
-/// `WriteResponse.written`.
+/// The fast path for bulk inserts: encodes the new documents of a write, at consecutive positions.
 ///
 /// Args:
 /// * `write`: an encoded WriteRequest.
 /// * `class_name`: the class of the records.
-/// * `cluster`: the start of each key: database id and cluster id.
+/// * `cluster`: the key prefix: database id (4 bytes) and record cluster id.
 /// * `position`: the position of the first record.
 /// * `is_edge_class`: whether the class extends E.
 ///
-/// The third result contains the `EndKeys` of each record that has any, by the key of the record.
+/// Returns the store values by key, the encoded items of `WriteResponse.written`, and the `EndKeys`
+/// of each edge that specifies a vertex by index key.
 ///
 /// Returns None if the write contains anything but documents of this class, or if a document needs a
 /// slower check by the caller.
@@ -180,6 +186,7 @@ pub fn created_records<'py>(
     if !is_edge_class && documents.iter().any(CreatedDocument::needs_edge_class) {
         return Ok(None);
     }
+
     let records = PyDict::new(py);
     let end_keys = PyDict::new(py);
     let mut written = Vec::with_capacity(16 * documents.len());
@@ -209,7 +216,7 @@ fn extract_plain_documents<'data>(
     write: &'data [u8],
     class: &str,
 ) -> Option<Vec<CreatedDocument<'data>>> {
-    // Such a name has another form in JSON.
+    // Such a name is escaped in JSON, so a byte comparison would not work.
     if class.contains(['"', '\\']) {
         return None;
     }
@@ -229,7 +236,8 @@ pub fn created_sizes(write: &[u8]) -> Option<Vec<usize>> {
     Some(documents.iter().map(CreatedDocument::count_bytes).collect())
 }
 
-/// Returns the documents that a write creates, if it does nothing else.
+/// Decodes the documents that an encoded WriteRequest creates, without copying them. Returns None if
+/// the request is malformed or contains any other operation.
 fn decode_created_documents(mut write: &[u8]) -> Option<Vec<CreatedDocument<'_>>> {
     let mut documents = Vec::new();
     while !write.is_empty() {
@@ -245,39 +253,48 @@ fn decode_created_documents(mut write: &[u8]) -> Option<Vec<CreatedDocument<'_>>
         if decode_key(&mut operation).ok()? != (CREATE, WireType::LengthDelimited) {
             return None;
         }
-        let mut create = read_delimited(&mut operation).ok()?;
-        let mut document = CreatedDocument::default();
-        let (out_key, in_key) = &mut document.end_keys;
-        let mut kind = 0;
-        while !create.is_empty() {
-            match decode_key(&mut create).ok()? {
-                (CREATE_CLASS, WireType::LengthDelimited) => {
-                    document.class = read_delimited(&mut create).ok()?
-                }
-                (CREATE_KIND, WireType::Varint) => kind = decode_varint(&mut create).ok()?,
-                (CREATE_BODY, WireType::LengthDelimited) => {
-                    document.body = read_delimited(&mut create).ok()?
-                }
-                (CREATE_IS_EDGE, WireType::Varint) => {
-                    document.is_edge = decode_varint(&mut create).ok()? != 0
-                }
-                // A second key for the same end would have to be merged into the first one.
-                (CREATE_OUT_KEY, WireType::LengthDelimited) if out_key.is_none() => {
-                    *out_key = Some(read_vertex_key(&mut create)?)
-                }
-                (CREATE_IN_KEY, WireType::LengthDelimited) if in_key.is_none() => {
-                    *in_key = Some(read_vertex_key(&mut create)?)
-                }
-                _ => return None,
-            }
-        }
-        // A further field of the operation would replace the first one, or be merged into it.
-        if !operation.is_empty() || document.class.is_empty() || kind != u64::from(DOCUMENT) {
+        let create = read_delimited(&mut operation).ok()?;
+        // In Protocol Buffers, a further field would replace the Create or be merged into it.
+        if !operation.is_empty() {
             return None;
         }
-        documents.push(document);
+        documents.push(decode_create(create)?);
     }
     Some(documents)
+}
+
+/// Decodes a Create message. Returns None unless it creates a document in a class, and uses only the
+/// fields that the fast path supports.
+fn decode_create(mut create: &[u8]) -> Option<CreatedDocument<'_>> {
+    let mut document = CreatedDocument::default();
+    let (out_key, in_key) = &mut document.end_keys;
+    let mut kind = 0;
+    while !create.is_empty() {
+        match decode_key(&mut create).ok()? {
+            (CREATE_CLASS, WireType::LengthDelimited) => {
+                document.class = read_delimited(&mut create).ok()?
+            }
+            (CREATE_KIND, WireType::Varint) => kind = decode_varint(&mut create).ok()?,
+            (CREATE_BODY, WireType::LengthDelimited) => {
+                document.body = read_delimited(&mut create).ok()?
+            }
+            (CREATE_IS_EDGE, WireType::Varint) => {
+                document.is_edge = decode_varint(&mut create).ok()? != 0
+            }
+            // A second key for the same end would have to be merged into the first one.
+            (CREATE_OUT_KEY, WireType::LengthDelimited) if out_key.is_none() => {
+                *out_key = Some(read_vertex_key(&mut create)?)
+            }
+            (CREATE_IN_KEY, WireType::LengthDelimited) if in_key.is_none() => {
+                *in_key = Some(read_vertex_key(&mut create)?)
+            }
+            _ => return None,
+        }
+    }
+    if document.class.is_empty() || kind != u64::from(DOCUMENT) {
+        return None;
+    }
+    Some(document)
 }
 
 fn read_vertex_key<'data>(create: &mut &'data [u8]) -> Option<VertexKey<'data>> {
@@ -297,11 +314,11 @@ fn read_vertex_key<'data>(create: &mut &'data [u8]) -> Option<VertexKey<'data>> 
     Some((index_name, values))
 }
 
-/// Returns whether a body certainly is a valid document. `class` is its expected class, with quotes.
-/// None: any class, or none.
+/// Returns true if a body is certainly a valid document, and false if it needs the slower check.
+/// `class` is the required class name with its quotes, or None to accept any class or no class.
 fn is_plain(body: &[u8], class: Option<&[u8]>) -> bool {
     let has_class = Cell::new(false);
-    // The names may not contain escapes.
+    // A field name with escapes could be `@class` in disguise, so it needs the slower check.
     let visit_field = |name: &[u8], value: &[u8]| {
         if name == b"\"@class\"" {
             has_class.set(true);

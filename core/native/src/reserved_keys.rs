@@ -1,7 +1,8 @@
-//! The rules for OrientDB's reserved keys in the body of a document; docs/formats/record.md.
+//! Validates OrientDB's reserved keys, such as `@class` and `@rid`, in a document body. See
+//! docs/formats/record.md.
 //!
-//! Nodes refuse a document that breaks a rule. Old snapshots may have such documents, so readers
-//! remove the invalid keys.
+//! Nodes reject a document that breaks a rule. Old snapshots may still contain such documents, so
+//! readers remove the invalid keys.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -21,8 +22,8 @@ struct InvalidKey {
 
 /// Returns why a reserved key of a document is invalid, or None if all are valid.
 ///
-/// The caller checks that the body is a JSON object. Its parser may accept more than this one, so
-/// a body that may have such a key and cannot be read is refused.
+/// The caller checks that the body is a JSON object. The caller's parser may be more lenient than
+/// this one, so a body that may contain a reserved key but cannot be parsed here is rejected.
 #[pyfunction]
 pub fn reserved_key_error(body: &[u8]) -> Option<&'static str> {
     match find_invalid_keys(body) {
@@ -48,8 +49,9 @@ pub fn remove_invalid_keys<'py>(document: &Bound<'py, PyBytes>) -> Bound<'py, Py
         };
         cleaned_body.extend_from_slice(before);
         at = skip_byte(body, span.end, b',').unwrap_or(span.end);
-        if at == span.end {
-            // The last key of an object takes the comma before it along.
+        let is_last_key = at == span.end;
+        if is_last_key {
+            // No comma follows the last key of an object, so remove the comma before it.
             let trimmed = cleaned_body.trim_ascii_end();
             cleaned_body.truncate(trimmed.strip_suffix(b",").unwrap_or(trimmed).len());
         }
@@ -58,7 +60,7 @@ pub fn remove_invalid_keys<'py>(document: &Bound<'py, PyBytes>) -> Bound<'py, Py
     PyBytes::new(document.py(), &cleaned_body)
 }
 
-/// Returns the invalid keys of a document, in the order of the text. None: it cannot be read.
+/// Returns the invalid keys of a document, sorted by offset, or None if it cannot be parsed.
 fn find_invalid_keys(body: &[u8]) -> Option<Vec<InvalidKey>> {
     let mut keys = Vec::new();
     if needs_parsing(body) {
@@ -81,8 +83,10 @@ fn needs_parsing(body: &[u8]) -> bool {
     })
 }
 
-/// Adds the invalid keys of an object to `keys`. Returns the position after the object, or None if
-/// it is no JSON or is nested too deeply. The document itself has `depth` 1.
+/// Checks the JSON object at `at` recursively, and adds its invalid reserved keys to `keys`.
+///
+/// Returns the offset after the object, or None if it is invalid JSON or is nested too deeply. The
+/// top-level document has `depth` 1.
 fn check_object(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>) -> Option<usize> {
     let mut at = skip_byte(body, at, b'{')?;
     if let Some(end) = skip_byte(body, at, b'}') {
@@ -100,6 +104,7 @@ fn check_object(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>
             span: start..at,
             reason,
         };
+        // The first byte of the value identifies its type: `"` for a string, and `n` for null.
         match (&*unescape(&body[start + 1..name_end - 1]), body[value]) {
             (b"@rid", _) if depth == 1 => keys.push(invalid("@rid is not allowed in a body")),
             (b"@type", _) if depth == 1 => keys.push(invalid("@type is not allowed in a body")),
@@ -122,7 +127,7 @@ fn check_object(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>
     }
 }
 
-/// Does the same as `check_object` for any value. `depth` is that of its object or array.
+/// Like `check_object`, but for any JSON value. `depth` is the depth of the enclosing container.
 fn check_value(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>) -> Option<usize> {
     match *body.get(at)? {
         b'{' | b'[' if depth >= MAX_DEPTH => None,

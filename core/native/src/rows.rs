@@ -1,7 +1,7 @@
-//! Reads records of the store through an iterator of rocksdict.
+//! Reads records from the store through a rocksdict iterator.
 //!
-//! rocksdict has no call that returns many rows. Three calls for each row from here cost a fraction
-//! of a loop in Python.
+//! rocksdict cannot return rows in batches. Making its three calls per row from Rust costs a
+//! fraction of the equivalent Python loop.
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -10,10 +10,10 @@ use pyo3::types::PyBytes;
 use crate::record::HEADER_BYTES;
 use crate::wire::Record;
 
-// docs/formats/record.md: database id, cluster id and position.
+/// The length of a record key: database id, record cluster id and position (docs/formats/record.md).
 pub const KEY_BYTES: usize = 14;
 
-/// An iterator over the column family of the records.
+/// An iterator over the records column family.
 pub struct Rows<'py> {
     iterator: Bound<'py, PyAny>,
     key: Bound<'py, PyAny>,
@@ -33,12 +33,12 @@ impl<'py> Rows<'py> {
 
     /// Returns key and value of the current row, or None if there are no more rows.
     ///
-    /// Raises the error of the iterator, if it has one.
+    /// Errors from the iterator propagate.
     pub fn current_key_value(
         &self,
     ) -> PyResult<Option<(Bound<'py, PyBytes>, Bound<'py, PyBytes>)>> {
         let Ok(key) = self.key.call0()?.cast_into::<PyBytes>() else {
-            // The iterator also stops at a damaged block.
+            // The iterator also stops at a damaged block, in which case `status` raises the error.
             self.iterator.call_method0("status")?;
             return Ok(None);
         };
@@ -47,7 +47,7 @@ impl<'py> Rows<'py> {
 
     /// Returns the current row, or None if its key is `end` or higher, or if there are no more rows.
     ///
-    /// Raises ValueError: the row is not a record. Raises the error of the iterator, if it has one.
+    /// Raises ValueError if the row is not a record. Errors from the iterator propagate.
     pub fn current(&self, end: &[u8]) -> PyResult<Option<Row<'py>>> {
         let Some((key, value)) = self.current_key_value()? else {
             return Ok(None);
@@ -69,13 +69,13 @@ pub struct Row<'py> {
 }
 
 impl<'py> Row<'py> {
-    /// Raises ValueError: the row is not a record.
+    /// Raises ValueError if the row is not a record.
     pub fn new(key: Bound<'py, PyBytes>, value: Bound<'py, PyBytes>) -> PyResult<Self> {
-        let lengths = (key.as_bytes().len(), value.as_bytes().len());
-        if lengths.0 != KEY_BYTES || lengths.1 < HEADER_BYTES {
+        let key_length = key.as_bytes().len();
+        let value_length = value.as_bytes().len();
+        if key_length != KEY_BYTES || value_length < HEADER_BYTES {
             return Err(PyValueError::new_err(format!(
-                "a row with a key of {} and a value of {} bytes is no record",
-                lengths.0, lengths.1
+                "a row with a {key_length}-byte key and a {value_length}-byte value is not a record"
             )));
         }
         Ok(Row { key, value })

@@ -1,4 +1,4 @@
-//! Packs rows of the store into the answers of scans, and of reads by id.
+//! Encodes stored records directly into the responses to scans and to reads by id.
 
 use pyo3::intern;
 use pyo3::prelude::*;
@@ -6,30 +6,27 @@ use pyo3::types::{PyBytes, PyList};
 
 use crate::rows::{Row, Rows};
 
-/// Packs records from the current position of a rocksdict iterator up to the key `end`.
+/// Encodes records from the rocksdict iterator `rows`, and advances it past them.
 ///
-/// Args:
-/// * `rows`: the iterator.
-/// * `end`: the key to stop before.
-/// * `most`: the maximum number of records.
-/// * `enough`: stop when the bodies have this many bytes.
+/// Stops before the key `end`, after `max_records`, or once the bodies total `target_bytes`.
 ///
 /// Returns the records as part of an encoded ScanResponse, their number, and whether there may be
 /// more.
 ///
-/// Raises ValueError: a row is not a record. Raises the error of the iterator, if it has one.
+/// Raises ValueError if a row is not a record. Errors from the iterator propagate.
 #[pyfunction]
 pub fn pack_records<'py>(
     py: Python<'py>,
     rows: &Bound<'py, PyAny>,
     end: &[u8],
-    most: usize,
-    enough: usize,
+    max_records: usize,
+    target_bytes: usize,
 ) -> PyResult<(Bound<'py, PyBytes>, usize, bool)> {
     let rows = Rows::new(rows)?;
-    let mut out = Vec::with_capacity(enough + enough / 8);
-    let (mut count, mut size) = (0, 0);
-    while count < most && size < enough {
+    let mut out = Vec::with_capacity(target_bytes + target_bytes / 8);
+    let mut count = 0;
+    let mut size = 0;
+    while count < max_records && size < target_bytes {
         let Some(row) = rows.current(end)? else {
             return Ok((PyBytes::new(py, &out), count, false));
         };
@@ -45,15 +42,15 @@ pub fn pack_records<'py>(
 /// Looks up records in a rocksdict snapshot, and packs them in the order of `ids`.
 ///
 /// Args:
-/// * `snapshot`: the column family of the records.
-/// * `ids`: yields RecordId messages. It may raise an error to end the read.
-/// * `find_key_prefix`: returns how the keys of a record cluster begin, or None to skip its records.
+/// * `snapshot`: a view of the records column family.
+/// * `ids`: yields RecordId messages. It may raise an error to abort the read.
+/// * `find_key_prefix`: returns a record cluster's key prefix, or None to report its ids as missing.
 /// * `max_bytes`: the limit for all stored values together.
 ///
-/// Returns the records as part of an encoded GetResponse, and the ids without a record. Returns None
+/// Returns the records as part of an encoded GetResponse, and the ids that were not found. Returns None
 /// if the records exceed `max_bytes`.
 ///
-/// Raises ValueError: a row is not a record. Raises the errors of the snapshot.
+/// Raises ValueError if a row is not a record. Errors from `snapshot` propagate.
 #[pyfunction]
 pub fn pack_records_by_id<'py>(
     py: Python<'py>,
@@ -62,7 +59,8 @@ pub fn pack_records_by_id<'py>(
     find_key_prefix: &Bound<'py, PyAny>,
     max_bytes: usize,
 ) -> PyResult<Option<(Bound<'py, PyBytes>, Bound<'py, PyList>)>> {
-    let (mut out, mut size) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut size = 0;
     let missing = PyList::empty(py);
     let mut last_cluster = None;
     let mut prefix: Option<Vec<u8>> = None;
@@ -70,13 +68,15 @@ pub fn pack_records_by_id<'py>(
         let id = id?;
         let cluster: u32 = id.getattr(intern!(py, "cluster"))?.extract()?;
         let position: u64 = id.getattr(intern!(py, "position"))?.extract()?;
-        if last_cluster.replace(cluster) != Some(cluster) {
+        if last_cluster != Some(cluster) {
+            last_cluster = Some(cluster);
             prefix = find_key_prefix.call1((cluster,))?.extract()?;
         }
         let Some(prefix) = &prefix else {
             missing.append(id)?;
             continue;
         };
+
         let key = PyBytes::new(py, &[&prefix[..], &position.to_be_bytes()[..]].concat());
         let value = match snapshot.get_item(&key) {
             Ok(value) => value.cast_into::<PyBytes>()?,

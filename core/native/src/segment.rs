@@ -1,5 +1,7 @@
-//! Encodes records of the store as segments of a snapshot, and the way back.
-//! docs/formats/snapshot.md describes every byte.
+//! Converts stored records to and from snapshot segments, as specified in docs/formats/snapshot.md.
+//!
+//! A page is a range of 1,024 positions in one record cluster, and a slot is a position within its
+//! page. A page is stored as one or more segments, each of which lays out its records in columns.
 
 use std::io::Write;
 
@@ -16,31 +18,31 @@ pub const PAGE_POSITIONS: u64 = 1024;
 const MAGIC: &[u8; 4] = b"QSG\x01";
 /// The magic and the number of records.
 const START_BYTES: usize = 4 + 4;
-/// Position in the page, version, kind, and length of the body.
+/// The bytes per record, excluding its body: slot, version, kind and body length.
 const RECORD_BYTES: usize = 2 + 4 + 1 + 4;
 
-/// Returns the next segment of a page and the number of its records, or None after the last one.
+/// Encodes the next segment of a page. Returns it with its record count, or None at the end of the page.
 ///
 /// Args:
 /// * `rows`: a rocksdict iterator at the first record of the segment. It moves to the first record
 ///   after the segment.
 /// * `end`: the key after the page.
-/// * `most`: the maximum number of bytes, unless there is only one record.
+/// * `max_bytes`: the maximum segment size. A single larger record gets a segment of its own.
 ///
-/// Raises ValueError: a row is not a record. Raises the error of the iterator, too.
+/// Raises ValueError if a row is not a record. Errors from the iterator propagate.
 #[pyfunction]
 pub fn next_segment<'py>(
     py: Python<'py>,
     rows: &Bound<'py, PyAny>,
     end: &[u8],
-    most: usize,
+    max_bytes: usize,
 ) -> PyResult<Option<(Bound<'py, PyBytes>, usize)>> {
     let rows = Rows::new(rows)?;
     let mut columns = Columns::default();
     while let Some(row) = rows.current(end)? {
         let record = row.record();
         check_kind(record.kind)?;
-        if !columns.has_space(&record, most) {
+        if !columns.has_space(&record, max_bytes) {
             break;
         }
         columns.push(&record);
@@ -52,24 +54,25 @@ pub fn next_segment<'py>(
     Ok(Some((columns.encode(py)?, columns.record_count())))
 }
 
-/// Lays changed records over a page. The result is what `next_segment` would read from a store.
+/// Applies changed records to a page, by merging them with its old segments in position order. The
+/// new segments are identical to what `next_segment` would read from a store with these records.
 ///
 /// Args:
 /// * `segments`: an iterable with the segments of the page before the changes.
-/// * `changes`: the stored values by position. Empty bytes: the record is deleted.
-/// * `load_value`: returns the bytes for any other object in `changes`. Its second argument is the
-///   stored value before the changes, which is empty if the record did not exist.
-/// * `most`: as in `next_segment`.
-/// * `store_segment`: is called with each new segment, because a page can have gigabytes.
+/// * `changes`: the new stored values by position, with empty bytes for a deleted record.
+/// * `load_value(change, old value)`: returns the new value for a change that is not `bytes`. The old
+///   value is empty if the record did not exist.
+/// * `max_bytes`: the maximum segment size.
+/// * `store_segment`: receives each new segment as it is completed, because a page can hold gigabytes.
 ///
-/// Raises ValueError: a segment or a value is malformed. Raises the errors of the callbacks, too.
+/// Raises ValueError if a segment or a value is malformed. Errors from the callbacks propagate.
 #[pyfunction]
 pub fn merge_segments<'py>(
     page: u64,
     segments: &Bound<'py, PyAny>,
     changes: &Bound<'py, PyDict>,
     load_value: &Bound<'py, PyAny>,
-    most: usize,
+    max_bytes: usize,
     store_segment: &Bound<'py, PyAny>,
 ) -> PyResult<()> {
     let mut sorted = Vec::with_capacity(changes.len());
@@ -78,15 +81,17 @@ pub fn merge_segments<'py>(
     }
     sorted.sort_unstable_by_key(|(position, _)| *position);
     let mut changes = sorted.into_iter().peekable();
+
     let mut writer = PageWriter {
         columns: Columns::default(),
-        most,
+        max_bytes,
         load_value,
         store_segment,
     };
     for segment in segments.try_iter()? {
         let segment = segment?.cast_into::<PyBytes>()?;
         visit_records(page, segment.as_bytes(), |position, parts| {
+            // Write the changes up to this old record. A change at its position replaces it.
             while let Some((changed, value)) = changes.next_if(|change| change.0 <= position) {
                 if changed == position {
                     return writer.push_change(changed, value, &parts);
@@ -96,19 +101,24 @@ pub fn merge_segments<'py>(
             writer.push(position, parts)
         })?;
     }
+    // The remaining changes come after the last old record.
     changes.try_for_each(|(position, value)| writer.push_change(position, value, &[]))?;
     writer.finish_segment()
 }
 
-/// Cuts the records of a page into segments. The fields are arguments of `merge_segments`.
+/// Splits the records of a page into segments. See `merge_segments` for the fields.
 struct PageWriter<'call, 'py> {
     columns: Columns,
-    most: usize,
+    max_bytes: usize,
     load_value: &'call Bound<'py, PyAny>,
     store_segment: &'call Bound<'py, PyAny>,
 }
 
 impl<'py> PageWriter<'_, 'py> {
+    /// Appends the new value of a changed record, or nothing if the value is empty (a deletion).
+    ///
+    /// A `value` that is not `bytes` is resolved by `load_value` first. `old_parts` are the version,
+    /// kind and body before the change, or empty if the record did not exist.
     fn push_change(
         &mut self,
         position: u64,
@@ -127,16 +137,17 @@ impl<'py> PageWriter<'_, 'py> {
         match value.as_bytes() {
             [] => Ok(()),
             value if value.len() < HEADER_BYTES => Err(malformed("a changed record is too short")),
-            value => self.push(
-                position,
-                [&value[..4], &value[4..HEADER_BYTES], &value[HEADER_BYTES..]],
-            ),
+            value => {
+                let (header, body) = value.split_at(HEADER_BYTES);
+                let (version, kind) = header.split_at(4);
+                self.push(position, [version, kind, body])
+            }
         }
     }
 
     fn push(&mut self, position: u64, parts: [&[u8]; 3]) -> PyResult<()> {
         let record = build_record(position, parts);
-        if !self.columns.has_space(&record, self.most) {
+        if !self.columns.has_space(&record, self.max_bytes) {
             self.finish_segment()?;
         }
         self.columns.push(&record);
@@ -152,7 +163,7 @@ impl<'py> PageWriter<'_, 'py> {
     }
 }
 
-/// Returns the record for the arguments that `visit_records` passes on.
+/// Builds a `Record` from the arguments of a `visit_records` callback.
 pub fn build_record(position: u64, [version, kind, body]: [&[u8]; 3]) -> Record<'_> {
     Record {
         cluster: 0,
@@ -183,9 +194,9 @@ impl Columns {
         START_BYTES + self.record_count() * RECORD_BYTES + self.bodies.len()
     }
 
-    /// Whether the record belongs to this segment, which may have `most` bytes. The first one does.
-    fn has_space(&self, record: &Record, most: usize) -> bool {
-        self.record_count() == 0 || self.size() + RECORD_BYTES + record.body.len() <= most
+    /// Whether the record fits into a segment of `max_bytes`. The first record always fits.
+    fn has_space(&self, record: &Record, max_bytes: usize) -> bool {
+        self.record_count() == 0 || self.size() + RECORD_BYTES + record.body.len() <= max_bytes
     }
 
     pub fn encode<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
@@ -218,10 +229,10 @@ impl Columns {
     }
 }
 
-/// Returns the records of a segment as keys and values of the store. `cluster` is the start of each
-/// key: database id and cluster id.
+/// Decodes a segment into store keys and values. `cluster` is the key prefix: database id and record
+/// cluster id.
 ///
-/// Raises ValueError: the bytes are not exactly one segment in its canonical form.
+/// Raises ValueError if the bytes are not exactly one segment in its canonical form.
 #[pyfunction]
 pub fn segment_rows<'py>(
     py: Python<'py>,
@@ -244,7 +255,7 @@ pub fn segment_rows<'py>(
 
 /// Returns the sum of the hashes of the records in a segment, modulo 2^128, as 16 bytes.
 ///
-/// Raises ValueError: the bytes are not exactly one segment in its canonical form.
+/// Raises ValueError if the bytes are not exactly one segment in its canonical form.
 #[pyfunction]
 pub fn segment_checksum<'py>(
     py: Python<'py>,
@@ -260,28 +271,28 @@ pub fn segment_checksum<'py>(
     Ok(PyBytes::new(py, &sum.to_be_bytes()))
 }
 
-/// Calls `visit` with the position of each record, and with its version, kind and body.
+/// Decodes a segment of page number `page`, and calls `visit(position, [version, kind, body])` for
+/// each record in order.
+///
+/// Raises ValueError if the segment is malformed, possibly after some records were visited.
 pub fn visit_records<'a>(
     page: u64,
     segment: &'a [u8],
     mut visit: impl FnMut(u64, [&'a [u8]; 3]) -> PyResult<()>,
 ) -> PyResult<()> {
     let [slots, versions, kinds, lengths, mut bodies] =
-        split_columns(segment).ok_or_else(|| malformed("it does not begin like a segment"))?;
+        split_columns(segment).ok_or_else(|| malformed("its header is invalid"))?;
     let first_position = page
         .checked_mul(PAGE_POSITIONS)
-        .ok_or_else(|| malformed("the number of its page is too large"))?;
+        .ok_or_else(|| malformed("its page number is too large"))?;
+    let slots = slots.chunks_exact(2).map(decode_big_endian);
     let headers = versions.chunks_exact(4).zip(kinds.chunks_exact(1));
     let sizes = lengths
         .chunks_exact(4)
         .map(|length| decode_big_endian(length) as usize);
+
     let mut min_slot = 0;
-    for ((slot, (version, kind)), size) in slots
-        .chunks_exact(2)
-        .map(decode_big_endian)
-        .zip(headers)
-        .zip(sizes)
-    {
+    for ((slot, (version, kind)), size) in slots.zip(headers).zip(sizes) {
         if !(min_slot..PAGE_POSITIONS).contains(&slot) {
             return Err(malformed("positions are outside the page or out of order"));
         }
@@ -289,17 +300,17 @@ pub fn visit_records<'a>(
         check_kind(decode_big_endian(kind))?;
         let (body, rest) = bodies
             .split_at_checked(size)
-            .ok_or_else(|| malformed("it is too short for its records"))?;
+            .ok_or_else(|| malformed("it is truncated"))?;
         bodies = rest;
         visit(first_position + slot, [version, kind, body])?;
     }
     if !bodies.is_empty() {
-        return Err(malformed("it is too long for its records"));
+        return Err(malformed("it has extra bytes after the last record"));
     }
     Ok(())
 }
 
-/// Returns positions, versions, kinds, lengths and bodies.
+/// Splits a segment into its columns: slots, versions, kinds, lengths and bodies.
 fn split_columns(segment: &[u8]) -> Option<[&[u8]; 5]> {
     let (count, rest) = segment.strip_prefix(MAGIC)?.split_at_checked(4)?;
     let count = decode_big_endian(count) as usize;
@@ -316,10 +327,10 @@ fn split_columns(segment: &[u8]) -> Option<[&[u8]; 5]> {
 fn check_kind(kind: u64) -> PyResult<()> {
     match kind {
         1 | 2 => Ok(()),
-        _ => Err(malformed(&format!("the kind {kind} is not known"))),
+        _ => Err(malformed(&format!("unknown record kind {kind}"))),
     }
 }
 
 pub fn malformed(detail: &str) -> PyErr {
-    PyValueError::new_err(format!("a segment cannot be read: {detail}"))
+    PyValueError::new_err(format!("malformed segment: {detail}"))
 }

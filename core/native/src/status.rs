@@ -1,4 +1,4 @@
-//! The state of the core, for monitoring.
+//! A read-only copy of the Raft core's state, for monitoring.
 
 use pyo3::prelude::*;
 use raft::{ProgressState, RawNode};
@@ -17,7 +17,7 @@ pub struct Status {
     last_index: u64,
     leader: u64,
     role: u8,
-    /// The node that the leadership is being transferred to, or 0.
+    /// The target of the current leadership transfer, or 0.
     transferee: u64,
     /// The size of the entries in memory, in bytes.
     bytes: u64,
@@ -30,24 +30,16 @@ pub struct Status {
 }
 
 impl Status {
+    /// Copies the current state of a node. All lists are sorted by node id.
     pub fn from_raft(node: &RawNode<LogView>) -> Self {
         let status = node.status();
-        let mut progress: Vec<_> = status
-            .progress
-            .map(|tracker| {
-                tracker
-                    .iter()
-                    .map(|(id, peer)| {
-                        (
-                            *id,
-                            peer.matched,
-                            peer.next_idx,
-                            peer.state == ProgressState::Snapshot,
-                        )
-                    })
-                    .collect()
-            })
-            .unwrap_or_default();
+        let mut progress = Vec::new();
+        if let Some(tracker) = status.progress {
+            for (id, peer) in tracker.iter() {
+                let is_in_state_transfer = peer.state == ProgressState::Snapshot;
+                progress.push((*id, peer.matched, peer.next_idx, is_in_state_transfer));
+            }
+        }
         progress.sort_unstable();
         let mut conf = node.raft.prs().conf().to_conf_state();
         conf.voters.sort_unstable();

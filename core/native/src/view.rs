@@ -1,4 +1,4 @@
-//! The log as raft-rs reads it: the entries since the last compaction, in memory.
+//! Implements raft-rs's `Storage` trait with an in-memory copy of the log since the last compaction.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -19,7 +19,7 @@ pub struct LogView {
     bytes: u64,
     /// The state transfer for followers that are too far behind, if the caller has set one.
     snapshot: Option<Snapshot>,
-    /// (follower, least index) of a state transfer that was needed but not available.
+    /// (follower, minimum index) of a state transfer that was needed but not available.
     snapshot_request: Mutex<Option<(u64, u64)>>,
 }
 
@@ -52,17 +52,18 @@ impl LogView {
         self.base_index + self.entries.len() as u64
     }
 
-    /// The size of the data of all entries in memory, in bytes.
+    /// The total payload size of the entries in memory, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Appends entries. They replace all existing entries from the index of the first one on.
+    /// Appends consecutive entries, after discarding any existing entries at the same or higher
+    /// indexes. Panics if they would leave a gap or replace a compacted entry.
     pub fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(
             first.index > self.base_index && first.index <= self.last() + 1,
-            "entry {} does not follow a log of {} to {}",
+            "cannot append entry {} to a log that covers {} to {}",
             first.index,
             self.first(),
             self.last()
@@ -195,6 +196,7 @@ impl Storage for LogView {
         ))
     }
 
+    /// Returns the entries in [low, high) to raft-rs, limited to `max_size` bytes.
     fn entries(
         &self,
         low: u64,
@@ -207,13 +209,14 @@ impl Storage for LogView {
         }
         assert!(
             high <= self.last() + 1,
-            "entries up to {high} asked of a log that ends at {}",
+            "entries up to {high} were requested, but the log ends at {}",
             self.last()
         );
         let max_bytes = max_size.into();
         let is_for_follower = context.can_async();
-        // Before an election, raft-rs 0.7 reads all unapplied entries at once, only to look for a
-        // membership change among their types (tikv/raft-rs#530). Its other reads have a limit.
+        // Before an election, raft-rs 0.7 reads all unapplied entries in one call, only to check their
+        // types for a membership change (tikv/raft-rs#530), so the payloads need not be copied. All
+        // its other reads have a size limit.
         if max_bytes.is_none() && !is_for_follower {
             return Ok(self.copy_headers(low, high));
         }
@@ -241,6 +244,8 @@ impl Storage for LogView {
         Ok(self.last())
     }
 
+    /// Returns the state transfer for follower `to`. If none is suitable, records the request for
+    /// `take_snapshot_request`, and reports it as temporarily unavailable.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         // A state older than the start of the log would leave a gap between the state and the first
         // entry.

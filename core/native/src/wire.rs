@@ -1,5 +1,5 @@
 //! Reads and writes records in the encoding of `ScanResponse` (proto/quiesce/v1/records.proto),
-//! without an object for each record.
+//! without allocating an object per record.
 //!
 //! Encoded messages can be concatenated, so records can follow other fields that were encoded
 //! elsewhere.
@@ -31,7 +31,7 @@ pub struct Record<'data> {
 
 impl<'data> Record<'data> {
     /// Appends the record as an item of `ScanResponse.records`, `GetResponse.records` or
-    /// `WriteResponse.written`, which have the same number.
+    /// `WriteResponse.written`, which all use the same field number.
     pub fn write(&self, out: &mut Vec<u8>) {
         let numbers = [
             (CLUSTER, self.cluster),
@@ -48,6 +48,7 @@ impl<'data> Record<'data> {
         if length > 0 {
             size += key_len(BODY) + encoded_len_varint(length as u64) + length;
         }
+
         encode_key(RECORDS, WireType::LengthDelimited, out);
         encode_varint(size as u64, out);
         for (field, value) in nonzero_fields() {
@@ -104,7 +105,7 @@ pub fn read_delimited<'data>(data: &mut &'data [u8]) -> Result<&'data [u8], Deco
     let (value, rest) = usize::try_from(length)
         .ok()
         .and_then(|length| data.split_at_checked(length))
-        .ok_or_else(|| DecodeError::new("a field goes on behind the end of the message"))?;
+        .ok_or_else(|| DecodeError::new("a field extends past the end of the message"))?;
     *data = rest;
     Ok(value)
 }

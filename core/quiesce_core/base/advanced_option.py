@@ -1,6 +1,6 @@
-"""The option class that the commands share with the daemons' configuration.
+"""A click option class used by both the CLI commands and the daemon configuration.
 
-It has a file of its own, because `quiesce --help` must not import the daemons' code.
+It lives in its own module because `quiesce --help` must not import any daemon code.
 """
 
 import click
@@ -10,8 +10,8 @@ HELP_ALL_KEY = "quiesce.help_all"
 
 
 class AdvancedOption(click.Option):
-    """An option that `--help` does not list, so that the help of a command fits a screen. `--help-all` lists it."""
+    """An option that is listed only by `--help-all`, so that the regular help fits on one screen."""
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        """Return the names and the help text of the option; None if it is not listed."""
+        """Return the option's names and help text, or None to hide it."""
         return super().get_help_record(ctx) if HELP_ALL_KEY in ctx.meta else None

@@ -1,4 +1,4 @@
-"""Finds the cgroups of a process, and how many cores they allow it to use. Supports cgroups version 1 and 2."""
+"""Finds a process's cgroups and the CPU limit that they impose. Supports cgroup v1 and v2."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import os
 from pathlib import Path
 
 OWN_PROCESS = Path("/proc/self")
-# In place of a controller, this selects the hierarchy of version 2, as in /proc/PID/cgroup.
+# The controller name that selects the cgroup v2 hierarchy. It is empty in /proc/PID/cgroup too.
 VERSION_2 = ""
 
 
 def count_usable_cores(process: Path = OWN_PROCESS) -> int:
-    """Return how many cores this process can keep busy: those of its CPU affinity, but at most its CPU limit.
+    """Return how many cores this process can keep busy: the size of its CPU affinity set, capped by its CPU limit.
 
-    A container sees all cores of its machine. More busy processes than its limit allows finish no sooner. They only
-    use up the quota earlier in each period, and the kernel then stops the whole container for the rest of the period.
-    The limit is rounded up, as in the JVM. A limit that cannot be read counts as no limit.
+    A container sees all of the host's cores, but running more busy processes than its limit allows gains nothing. They
+    only exhaust the quota sooner, and the kernel then throttles the whole container for the rest of the period.
+    The limit is rounded up, as in the JVM. An unreadable limit is ignored.
     """
     cores = len(os.sched_getaffinity(0))
     for controller, file_names in (("cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]), (VERSION_2, ["cpu.max"])):
@@ -32,14 +32,14 @@ def count_usable_cores(process: Path = OWN_PROCESS) -> int:
 
 
 def list_cgroup_ancestors(controller: str, process: Path = OWN_PROCESS) -> list[Path]:
-    """Return the directory of a process's cgroup, and then those of its ancestors. Empty: none is mounted.
+    """Return the directories of a process's cgroup and its ancestors, innermost first, or [] if none is mounted.
 
     Args:
-        controller: a controller of version 1, such as `cpu`, or `VERSION_2`.
-        process: the directory of the process in /proc.
+        controller: a cgroup v1 controller such as `cpu`, or `VERSION_2`.
+        process: the process's directory in /proc.
     """
     try:
-        # Names of files need not be valid text.
+        # These files contain paths, which need not be valid UTF-8.
         memberships = os.fsdecode((process / "cgroup").read_bytes())
         mounts = os.fsdecode((process / "mountinfo").read_bytes())
     except OSError:
@@ -47,13 +47,14 @@ def list_cgroup_ancestors(controller: str, process: Path = OWN_PROCESS) -> list[
     cgroup = _find_membership(memberships, controller)
     if cgroup is None:
         return []
-    # proc_pid_mountinfo(5) describes the fields.
+
+    # Find where the hierarchy is mounted. See proc_pid_mountinfo(5) for the format.
     for line in mounts.split("\n"):
         mount, _, file_system = line.partition(" - ")
         if not _is_hierarchy_of(file_system, controller):
             continue
         root, mount_point = mount.split(" ")[3:5]
-        # A container may have only a part of the hierarchy mounted, which begins at `root`.
+        # A container may mount only the subtree that starts at `root`.
         if cgroup.is_relative_to(root):
             relative_path = cgroup.relative_to(root)
             return [mount_point / path for path in (relative_path, *relative_path.parents)]
@@ -61,7 +62,7 @@ def list_cgroup_ancestors(controller: str, process: Path = OWN_PROCESS) -> list[
 
 
 def _find_membership(memberships: str, controller: str) -> Path | None:
-    """Return the path in the line `ID:CONTROLLERS:PATH` that has the controller."""
+    """Return a controller's cgroup path from /proc/PID/cgroup, whose lines are `ID:CONTROLLERS:PATH`."""
     for line in memberships.split("\n"):
         controllers, _, path = line.partition(":")[2].partition(":")
         if path and controller in controllers.split(","):
@@ -70,7 +71,7 @@ def _find_membership(memberships: str, controller: str) -> Path | None:
 
 
 def _is_hierarchy_of(file_system: str, controller: str) -> bool:
-    """`file_system` is `TYPE SOURCE OPTIONS`. In version 1, the options name the controllers."""
+    """Return whether a mount, given as `TYPE SOURCE OPTIONS`, provides a controller. v1 lists them in OPTIONS."""
     fields = file_system.split(" ")
     if controller == VERSION_2:
         return fields[0] == "cgroup2"

@@ -1,4 +1,4 @@
-"""What a backup cost clients, in the form that manifests store."""
+"""Converts a backup's measured impact on client latency to the format stored in snapshot manifests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
 
 
 def impact_to_json(impact: ClientImpact) -> dict[str, Any]:
-    """Return the impact in the JSON form that the manifest of a snapshot uses."""
+    """Return the latencies before and during a backup as JSON. A period that was not measured is None."""
     return {
         "before": _wait_to_json(impact.before) if impact.HasField("before") else None,
         "during": _wait_to_json(impact.during) if impact.HasField("during") else None,

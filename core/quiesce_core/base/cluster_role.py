@@ -1,4 +1,4 @@
-"""The error with which nodes and coordinators refuse a change that belongs on the primary."""
+"""Builds the error that nodes and coordinators return for a change that only the primary cluster accepts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 
 
 def build_read_only_error(replication: Replication) -> NotApplied:
-    """Return ReadOnlyCluster for a standby or a demoted cluster. It names the primary, if there is one."""
+    """Return ReadOnlyCluster for a standby or demoted cluster. The message identifies the primary, if there is one."""
     if replication.role == CLUSTER_ROLE_STANDBY:
         return reasons.read_only_cluster(role=f"a standby of the primary cluster {replication.source.cluster_id}")
     if replication.successor_id:

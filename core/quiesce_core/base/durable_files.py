@@ -1,4 +1,8 @@
-"""Makes files and directories durable. `AtomicFile` writes the files of nodes, of repositories and of users."""
+"""Crash-safe file operations for node data, repositories, and the files that commands write for users.
+
+A new file survives a power failure only if both its content and its directory entry have been synced. `AtomicFile`
+takes care of both.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from quiesce_core.base.file_locks import lock_file
 
 
 def fsync(path: Path) -> None:
-    """Fsync a file, or a directory, so that the names in it are durable. Raises OSError."""
+    """Flush a file's content or a directory's entries to disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -23,10 +27,10 @@ def fsync(path: Path) -> None:
 
 
 def sync_path(path: Path) -> None:
-    """Fsync a file or a directory of a node.
+    """Fsync a file or directory that holds node data.
 
     Raises:
-        DiskFailed: the fsync failed. It is never repeated, because a second one may wrongly report success.
+        DiskFailed: the fsync failed. It is never retried, because a second fsync may falsely report success.
     """
     try:
         fsync(path)
@@ -35,12 +39,12 @@ def sync_path(path: Path) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Fsync a directory, so that the names in it are durable."""
+    """Fsync a directory to make its entries durable."""
     sync_path(directory)
 
 
 def sync_tree(directory: Path) -> None:
-    """Fsync every file of a directory without subdirectories, then the directory."""
+    """Fsync every file in a directory, then the directory itself. Does not recurse into subdirectories."""
     for path in sorted(directory.iterdir()):
         sync_path(path)
     sync_path(directory)
@@ -49,23 +53,23 @@ def sync_tree(directory: Path) -> None:
 def make_directories(directory: Path, mode: int = 0o777) -> None:
     """Create a directory and its missing parents durably. Raises OSError.
 
-    The name of a directory is stored in its parent. If a power cut loses that name, it also loses all synced files.
+    The parent is synced too, because losing a directory's entry in a power failure loses even the synced files in it.
     """
     if directory.is_dir():
         return
     if not directory.parent.exists():
         make_directories(directory.parent, mode)
     directory.mkdir(mode, exist_ok=True)
-    # A user may have the right to write to the parent, but not to open it. PostgreSQL ignores this error, too.
+    # The parent may be writable but not readable. PostgreSQL ignores this error too.
     with contextlib.suppress(PermissionError):
         fsync(directory.parent)
 
 
 class AtomicFile:
-    """A file that appears under its name only when it is complete and durable. It replaces an existing file.
+    """A file that appears at `path` only once it is complete and durable, replacing any existing file.
 
-    Write to `file`. Then call `publish`, and in any case `discard`. Raises OSError.
-    The caller chooses `temporary_name`, because the caller must recognise the file that a crash leaves.
+    Write to `file`, call `publish` on success, and always call `discard` at the end. Raises OSError.
+    The caller chooses `temporary_name`, so that it can recognize files left behind by a crash.
     """
 
     def __init__(self, path: Path, temporary_name: str, mode: int = 0o666, buffer_bytes: int = -1) -> None:
@@ -74,12 +78,12 @@ class AtomicFile:
         self.file = os.fdopen(self._open(mode), "wb", buffering=buffer_bytes)
 
     def _open(self, mode: int) -> int:
-        # An existing file could have another mode or owner, or be a symbolic link.
+        # Do not reuse an existing file, which could have a different mode or owner, or be a symbolic link.
         self.temporary_path.unlink(missing_ok=True)
         return os.open(self.temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
 
     def publish_bytes(self, content: bytes) -> None:
-        """Write the whole content, and publish it. After an error, the file is discarded."""
+        """Write `content` and publish the file, or discard it on error."""
         try:
             self.file.write(content)
             self.publish()
@@ -87,7 +91,7 @@ class AtomicFile:
             self.discard()
 
     def publish(self) -> None:
-        """Make the content durable and give the file its final name. Blocks on the disk."""
+        """Sync the file and rename it to its final name. Blocks on disk I/O."""
         self.file.flush()
         os.fsync(self.file.fileno())
         self._rename()
@@ -98,7 +102,7 @@ class AtomicFile:
         self.temporary_path.replace(self.path)
 
     def _rename_by_link(self) -> None:
-        """Raise FileExistsError if the name is taken. rename(2) would replace a file that was created meanwhile."""
+        """Rename the file, but raise FileExistsError if the target exists, which rename(2) would silently replace."""
         os.link(self.temporary_path, self.path)
         self.temporary_path.unlink(missing_ok=True)
 
@@ -110,7 +114,7 @@ class AtomicFile:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace a small file of a node atomically. After a crash it has either the old or the new content."""
+    """Atomically replace a small file of node data. After a crash, it contains either the old or the new content."""
     try:
         AtomicFile(path, f"{path.name}.part").publish_bytes(content)
     except OSError as error:
@@ -118,16 +122,16 @@ def write_durably(path: Path, content: bytes) -> None:
 
 
 def build_write_error(name: object, error: OSError) -> FileUnusable:
-    """Return the error for a user's file that cannot be written."""
+    """Convert an OSError from writing a user's file to FileUnusable."""
     disk_full_hint = "; the disk is full" if error.errno == errno.ENOSPC else ""
     return FileUnusable(file=name, detail=f"{error.strerror or error}{disk_full_hint}")
 
 
 def write_user_file(path: Path, content: bytes, *, secret: bool = False, replace: bool = False) -> None:
-    """Write a small file for the user of a command, atomically and durably. Only the owner can read a secret.
+    """Write a small file for a CLI user, atomically and durably. A `secret` file is readable only by its owner.
 
     Raises:
-        FileUnusable: it cannot be written, or it exists and `replace` is false.
+        FileUnusable: the file cannot be written, or it already exists and `replace` is false.
     """
     try:
         make_directories(path.parent, 0o700)
@@ -139,14 +143,15 @@ def write_user_file(path: Path, content: bytes, *, secret: bool = False, replace
 
 
 def remove_partial_user_files(directory: Path) -> None:
-    """Remove the temporary files that a crash in `write_user_file` has left. Raises OSError."""
+    """Remove temporary files left behind by a crash in `write_user_file`. Raises OSError."""
     for path in directory.glob(".*.part"):
         path.unlink()
 
 
 class OutputFile(AtomicFile):
-    """A large file that a user has named. It is `<path>.tmp` until it is published. Only the owner can read a `secret`.
+    """A large output file at a path chosen by the user. It is written as `<path>.tmp` until it is published.
 
+    A `secret` file is readable only by its owner.
     Raises FileExists if the file exists and `overwrite` is not set, and FileUnusable if the file cannot be written.
     """
 
@@ -155,13 +160,13 @@ class OutputFile(AtomicFile):
         try:
             if not overwrite and path.exists():
                 raise reasons.file_exists(file=path)
-            # Publishing replaces the existing file. This must not happen to a directory, or to /dev/null.
+            # Publishing must never replace a directory or a device such as /dev/null.
             if path.exists() and not path.is_file():
                 raise FileUnusable(file=path, detail="it is not a regular file")
             super().__init__(path, f"{path.name}.tmp", 0o600 if secret else 0o644, buffer_bytes)
             self.file.truncate(0)
             if secret:
-                # A reused file may have another mode. FAT has no modes, and refuses this.
+                # A reused temporary file may have a different mode. This fails on FAT, which has no file modes.
                 with contextlib.suppress(PermissionError):
                     os.fchmod(self.file.fileno(), 0o600)
         except BlockingIOError:
@@ -170,11 +175,11 @@ class OutputFile(AtomicFile):
             raise build_write_error(path, error) from error
 
     def _open(self, mode: int) -> int:
-        # Two writers of the same name must not mix. The file of a dead process is reused.
+        # The lock keeps out concurrent writers, but allows reusing a file left by a dead process.
         return lock_file(self.temporary_path, mode)
 
     def publish(self) -> None:
-        """Make the content durable and give the file its final name. Blocks on the disk."""
+        """Sync the file and rename it to its final name. Blocks on disk I/O."""
         try:
             super().publish()
         except OSError as error:
@@ -182,7 +187,7 @@ class OutputFile(AtomicFile):
 
     def _rename(self) -> None:
         if not self._overwrite:
-            # A link fails if the name is taken, or if the file system has no hard links.
+            # Linking fails if the target exists, but also if the file system does not support hard links.
             with contextlib.suppress(OSError):
                 self._rename_by_link()
                 return

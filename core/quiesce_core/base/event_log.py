@@ -1,8 +1,8 @@
-"""The log of code that runs in daemons, in their children and in commands, such as the code of the repository.
+"""Logging for shared code, such as the repository, that runs in daemons, child processes and CLI commands alike.
 
-Such code uses Python's `logging`, because structlog would print to the standard output of a command. A daemon writes
-the events to its log, and a child sends them to its daemon. A command prints the warnings, and with QUIESCE_DEBUG also
-the decisions, as restic does with DEBUG_LOG. Events must contain neither records nor secrets.
+It is built on Python's `logging`, because structlog would print to a command's standard output. A daemon writes the
+events to its log, and a child process forwards them to its daemon. A command prints only warnings unless QUIESCE_DEBUG
+is set, much like restic's DEBUG_LOG. Events must never contain record data or secrets.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 
 DEBUG_VARIABLE = "QUIESCE_DEBUG"
 
-# Gets the level as `logging` numbers it, the event, and its fields. Any thread may call it.
+# Called from any thread with the numeric `logging` level, the event name, and the event's fields.
 EventSink = Callable[[int, str, dict[str, str]], object]
 
-# The client library logs below this name, too.
+# The client library's loggers are also under this name.
 _ROOT_NAME = "quiesce"
 _logger = logging.getLogger(f"{_ROOT_NAME}.events")
 
@@ -32,25 +32,25 @@ class _SinkHandler(logging.Handler):
 
 
 def set_sink(sink: EventSink, *, with_debug: bool) -> None:
-    """Send all later events of this process to `sink`."""
+    """Route this process's events to `sink` from now on."""
     root = logging.getLogger(_ROOT_NAME)
     root.handlers = [_SinkHandler(sink)]
     root.setLevel(logging.DEBUG if with_debug else logging.WARNING)
 
 
 def is_debug_enabled() -> bool:
-    """Return whether the log of this process gets the events of `debug`."""
+    """Return whether this process logs debug events."""
     return _logger.isEnabledFor(logging.DEBUG)
 
 
 def debug(event: str, **fields: object) -> None:
-    """Log a decision with the facts on which it rests. `event` is a fixed string, so that it can be searched for."""
+    """Log a decision and the facts behind it. Keep `event` constant, so that it is easy to search for."""
     if is_debug_enabled():
         _send(logging.DEBUG, event, fields)
 
 
 def warning(event: str, **fields: object) -> None:
-    """Log a failure that does not stop the work."""
+    """Log a non-fatal failure."""
     _send(logging.WARNING, event, fields)
 
 
@@ -65,13 +65,13 @@ def _send(level: int, event: str, fields: dict[str, object]) -> None:
 
 
 def _make_encodable(text: str) -> str:
-    # The name of a file may be invalid Unicode, which JSON cannot encode.
+    # A file name may contain invalid Unicode, which JSON cannot encode.
     return text.encode(errors="backslashreplace").decode()
 
 
 @contextlib.contextmanager
 def warn_on_error(event: str, *error_types: type[Exception], **fields: object) -> Iterator[None]:
-    """Like `contextlib.suppress`, but log the error. Use it for a step whose failure must not fail the caller."""
+    """Like `contextlib.suppress`, but log the error as a warning. Use it for best-effort steps."""
     try:
         yield
     except error_types as error:

@@ -1,8 +1,11 @@
 """Failpoints: named points at which a test can kill or suspend a process. In production they do nothing.
 
-`QUIESCE_FAILPOINT` in the environment of a process selects one. `node.drained` ends the process by SIGKILL at that
-point, like a power failure. `node.drained:SIGTERM` sends this signal instead, and continues. `node.drained@FILE`
-creates FILE and waits until FILE is removed, for a minute at most.
+The `QUIESCE_FAILPOINT` environment variable activates one failpoint:
+
+* `node.drained` kills the process with SIGKILL at that point, to simulate a sudden crash.
+* `node.drained:SIGTERM` sends the given signal instead, and continues.
+* `node.drained@FILE` creates FILE, and waits up to a minute for it to be removed.
+
 `tests/robustness/crashes` lists the failpoints and tests each of them.
 """
 
@@ -20,8 +23,8 @@ _point, _, _signal_name = _point.partition(":")
 
 
 def hit_failpoint(name: str) -> None:
-    """Die or wait here, if the environment selects this failpoint."""
-    global _point  # noqa: PLW0603 — a failpoint acts only once
+    """Signal or pause this process if the named failpoint is active."""
+    global _point  # noqa: PLW0603 — a failpoint triggers only once
     if name != _point:
         return
     _point = ""

@@ -1,6 +1,7 @@
 """Locks that keep two processes from using the same file or directory.
 
-A lock ends when its descriptor is closed, or when the process ends, even if it is killed. Children do not inherit it.
+A lock is released when its descriptor is closed or the process exits, even if it is killed. Child processes do not
+inherit it.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from quiesce.errors import FileUnusable
 
 
 def lock_file(path: Path, mode: int = 0o644) -> int:
-    """Open a file for writing, create it if it is missing, and lock it. Return the descriptor. Never waits.
+    """Open or create a file for writing, lock it without blocking, and return the descriptor.
 
     Raises:
-        BlockingIOError: another process, or another descriptor of this one, has the lock.
+        BlockingIOError: the lock is held by another process, or by another descriptor in this process.
         OSError: the file cannot be opened or locked.
     """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, mode)
@@ -33,7 +34,7 @@ def lock_directory(directory: Path, lock_name: str) -> int:
     """Lock the file `lock_name` in an existing directory. Return the descriptor.
 
     Raises:
-        DirectoryInUse: another process has the lock.
+        DirectoryInUse: another process holds the lock.
         OSError: the file cannot be created.
     """
     try:
@@ -46,7 +47,7 @@ def lock_private_directory(directory: Path, lock_name: str) -> int:
     """Create a directory for temporary files that only this user may read, and lock it like `lock_directory`.
 
     Raises:
-        DirectoryInUse: another process has the lock.
+        DirectoryInUse: another process holds the lock.
         FileUnusable: the directory cannot be created, or belongs to another user.
     """
     try:

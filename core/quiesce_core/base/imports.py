@@ -1,4 +1,4 @@
-"""Keeps the garbage collector away from modules, for a faster start of commands, daemons and workers."""
+"""Speeds up the start of commands, daemons and workers by excluding imported modules from garbage collection."""
 
 import contextlib
 import gc
@@ -8,16 +8,16 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def freeze_imports() -> Iterator[None]:
-    """Pause the garbage collector during the first imports of a process, and let it ignore their objects afterwards.
+    """Disable the garbage collector during a process's initial imports, then freeze the objects that they created.
 
-    Modules are never garbage. Scanning them, during the imports and at the exit, takes a quarter of a short command.
+    Modules are never garbage, yet scanning them during imports and at exit takes a quarter of a short command's time.
     """
     module_count = len(sys.modules)
     gc.disable()
     try:
         yield
     finally:
-        # Frozen garbage is never freed, so a process that runs many commands must not freeze for each of them.
+        # Frozen objects are never collected, so a process that runs many commands must only freeze after new imports.
         if len(sys.modules) > module_count:
             gc.freeze()
         gc.enable()

@@ -1,4 +1,4 @@
-"""The names and addresses under which other machines reach this one."""
+"""Finds the host names and IP addresses at which other machines can reach this one."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from ipaddress import IPv6Address
 from pathlib import Path
 
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - nothing listens here
-# See netdevice(7). The request and its answer are a `struct ifreq`, which has the IPv4 address at offset 20.
+# See netdevice(7). The ioctl takes and returns a `struct ifreq`, with the IPv4 address at offset 20.
 _SIOCGIFADDR = 0x8915
 _IFREQ = struct.Struct("16s4x4s16x")
 
 
 def list_listener_hosts(listen_host: str) -> list[str]:
-    """Return the hosts that lead to a listening socket. A wildcard address stands for all those of this machine."""
+    """Return the hosts at which a listener is reachable. A wildcard expands to this machine's name and addresses."""
     if listen_host not in _WILDCARD_HOSTS:
         return [listen_host]
     return [listen_host, socket.gethostname(), *_list_ipv4_addresses(), *_list_ipv6_addresses()]
@@ -26,7 +26,7 @@ def list_listener_hosts(listen_host: str) -> list[str]:
 def _list_ipv4_addresses() -> Iterator[str]:
     with socket.socket() as probe:
         for _, interface in socket.if_nameindex():
-            # The request fails if the interface has no IPv4 address.
+            # The ioctl fails if the interface has no IPv4 address.
             with contextlib.suppress(OSError):
                 _, address = _IFREQ.unpack(fcntl.ioctl(probe, _SIOCGIFADDR, _IFREQ.pack(interface.encode(), b"")))
                 yield socket.inet_ntoa(address)

@@ -1,7 +1,7 @@
-"""Runs a program that is killed when its parent ends: `python -I -S parent_death.py PARENT-PID PROGRAM ARGUMENT…`.
+"""Runs a program that is killed when its parent exits: `python -I -S parent_death.py PARENT-PID PROGRAM ARGUMENT…`.
 
-This is a separate program, because code between fork and exec can hang in a process with threads, such as those of
-gRPC.
+This is a separate launcher because running code between fork and exec can deadlock in a multithreaded process, such as
+one that uses gRPC.
 """
 
 import ctypes
@@ -13,15 +13,15 @@ _PR_SET_PDEATHSIG = 1
 
 
 def set_parent_death_signal(signal_number: signal.Signals) -> None:
-    """Have the system send this signal to the calling process when its parent ends."""
+    """Ask the kernel to send this signal to the calling process when its parent exits."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number)
 
 
 def main() -> None:
-    """Bind this process to its parent, then become the program. Exit at once if the parent has already ended."""
+    """Set the parent-death signal and exec the program, unless the parent has already exited."""
     parent_pid, *program = sys.argv[1:]
     set_parent_death_signal(signal.SIGKILL)
-    # The parent may have ended before the call above.
+    # The kernel sends no signal if the parent exited before the call above.
     if os.getppid() == int(parent_pid):
         os.execv(program[0], program)  # noqa: S606
 

@@ -1,7 +1,7 @@
-"""Addresses of directories and repositories, as users, configuration files and requests write them.
+"""Parses and normalizes the directory and repository addresses in commands, configuration files and requests.
 
-All of them are parsed here. So `s3://bucket/x` never becomes a local directory named `s3:`, and one repository never
-gets two names.
+An address is a local path, a `file://` URL, or a bucket URL. Parsing them all here ensures that `s3://bucket/x` never
+becomes a local directory named `s3:`, and that each repository has one canonical address.
 """
 
 from __future__ import annotations
@@ -17,50 +17,51 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 
-# `s3:`, `sftp:`, `C:`, and also `host:` of scp and rsync. A real path of this form can be written as `./name:x`.
+# Matches `s3:`, `sftp:`, `C:`, and the `host:` prefix of scp and rsync. Write such a local path as `./name:x`.
 _SCHEME = re.compile(r"([^/:]*):")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
-# Google's rule, which includes the names of the other providers.
+# Google's naming rule, which is a superset of the other providers' rules.
 _BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{1,220}[a-z0-9]")
 _AZURE_ACCOUNT = re.compile(r"[a-z0-9]{3,24}")
-# Characters that need no escape in any tool for object stores. The first one prevents `.` and `..`.
+# Characters that no object storage tool needs to escape. A leading dot is forbidden, to rule out `.` and `..`.
 _PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
-_ENDPOINT = re.compile(r"(https?)://((?:[\w.-]+|\[[0-9a-f:.]+\])(?::(\d{1,5}))?)(/\w+)?/*", re.ASCII | re.IGNORECASE)
+_ENDPOINT = re.compile(
+    r"(?P<scheme>https?)://(?P<netloc>(?:[\w.-]+|\[[0-9a-f:.]+\])(?::(?P<port>\d{1,5}))?)(?P<path>/\w+)?/*",
+    re.ASCII | re.IGNORECASE,
+)
 # No comma, because it separates addresses in lists.
 _PROFILE_NAME = re.compile(r"[A-Za-z0-9_.@+:/-]{1,128}")
-_BUCKET_OPTIONS = ("account", "endpoint", "region", "bucket-time", "profile", "addressing-style")
-# The one label of a host name that a wildcard certificate covers.
+# A single DNS label, which is all that a wildcard certificate covers.
 _HOST_LABEL = re.compile(r"[a-z0-9-]{3,63}")
 _IP_ENDPOINT = re.compile(r"https?://([\d.]+|\[.*\])(:\d+)?")
 VIRTUAL_STYLE = "virtual"
-# The name of the repository that a coordinator uses if a request names none.
+# The repository that a coordinator uses when a request does not specify one.
 DEFAULT_REPOSITORY = "default"
 _REPOSITORY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
 
 def read_free_bytes(path: Path | int) -> int:
-    """Return the free space on the disk of a path or an open file in bytes. Raises OSError."""
+    """Return the free bytes on the file system that contains a path or file descriptor. Raises OSError."""
     disk_stat = os.statvfs(path)
     return disk_stat.f_bavail * disk_stat.f_frsize
 
 
 def compute_default_reserve_bytes(path: Path | int) -> int:
-    """Return how much of the disk of a path or an open file stays free by default: 1 GiB, or 5 % of a small disk.
+    """Return how much space to keep free on a file system: 1 GiB or 5% of its size, whichever is less.
 
-    Raises:
-        OSError: the disk cannot be read.
+    `path` is a path or a file descriptor on that file system. Raises OSError.
     """
     disk_stat = os.statvfs(path)
     return min(1 << 30, disk_stat.f_blocks * disk_stat.f_frsize // 20)
 
 
 def resolve_local_path(address: str) -> Path:
-    """Return the absolute path that an address names on this machine.
+    """Resolve an address to an absolute path on this machine.
 
-    `..` and repeated slashes are resolved by text, as `cd` does; symbolic links are kept.
+    `..` and repeated slashes are resolved lexically, as `cd` does. Symbolic links are not followed.
 
     Raises:
-        UnsupportedAddress: it is empty, has a scheme other than `file`, or names an unknown home directory.
+        UnsupportedAddress: the address is empty, uses a scheme other than `file`, or refers to an unknown `~user`.
     """
     path = _strip_file_scheme(address)
     try:
@@ -70,33 +71,33 @@ def resolve_local_path(address: str) -> Path:
 
 
 def is_relative_path(address: str) -> bool:
-    """Return whether an address is a path that starts in the current directory."""
+    """Return whether an address is a path relative to the current directory."""
     text = address.strip()
     return bool(text) and not text.startswith(("/", "~")) and _SCHEME.match(text) is None
 
 
 def resolve_shared_path(address: str) -> str:
-    """Return the absolute path that an address names on every machine.
+    """Resolve an address to an absolute path that has the same meaning on every machine.
 
     Raises:
-        UnsupportedAddress: also if it is relative or begins with `~`. It would name another directory elsewhere.
+        UnsupportedAddress: the address is invalid, is relative, or starts with `~`.
     """
     path = _strip_file_scheme(address)
     if not path.startswith("/"):
-        detail = "it is not an absolute path, and the coordinator and the nodes run in other directories"
+        detail = "it must be an absolute path, because the coordinator and the nodes have their own working directories"
         raise UnsupportedAddress(address=address, detail=detail)
     return str(resolve_local_path(path))
 
 
 class Provider(StrEnum):
-    """The interface of an object store. The value is the scheme of its addresses."""
+    """An object storage API. The value is its URL scheme."""
 
     S3 = "s3"
     AZURE = "az"
     GOOGLE = "gs"
 
 
-# The form of each provider's addresses, and the options that they may have.
+# Each provider's address syntax, as shown in errors, and its supported query options.
 _BUCKET_FORMS = {
     Provider.S3: ("s3://BUCKET/PREFIX", ("endpoint", "region", "profile", "addressing-style", "bucket-time")),
     Provider.AZURE: ("az://CONTAINER/PREFIX?account=ACCOUNT", ("account", "endpoint")),
@@ -105,13 +106,15 @@ _BUCKET_FORMS = {
 
 
 class Bucket(NamedTuple):
-    """The place of a repository in a bucket, which Azure calls a container. As text, it is its address.
+    """A repository's location in a bucket (a container, on Azure). `str()` returns its canonical address.
 
-    Without an endpoint, it is in the provider's cloud; without a region, in the region that the environment names. With
-    `bucket_time`, such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time. `profile` names
-    credentials in the files of Amazon's tools. It is no part of the repository's identity: see `strip_profile`.
-    `account` is Azure's storage account. `addressing_style` is `virtual` if the name of the bucket belongs in the host
-    name, as in Amazon's command, and empty if it belongs in the path.
+    Attributes:
+        account: the Azure storage account.
+        endpoint: the server URL. If empty, the provider's public cloud is used.
+        region: if empty, the region is taken from the environment.
+        bucket_time: a time such as `2026-12-20T10:00:00Z`, to read the repository as it was then.
+        profile: the AWS credentials profile. It is not part of the repository's identity; see `strip_profile`.
+        addressing_style: `virtual` puts the bucket name in the host name, as in the AWS CLI. Empty means path style.
     """
 
     provider: Provider
@@ -125,13 +128,21 @@ class Bucket(NamedTuple):
     addressing_style: str = ""
 
     def __str__(self) -> str:
-        options = {key: value for key, value in zip(_BUCKET_OPTIONS, self[3:], strict=True) if value}
+        all_options = {
+            "account": self.account,
+            "endpoint": self.endpoint,
+            "region": self.region,
+            "bucket-time": self.bucket_time,
+            "profile": self.profile,
+            "addressing-style": self.addressing_style,
+        }
+        options = {key: value for key, value in all_options.items() if value}
         query = f"?{urlencode(options, safe=':/')}" if options else ""
         return f"{self.provider}://{self.name}/{self.prefix}".rstrip("/") + query
 
 
 def is_bucket_address(address: str) -> bool:
-    """Return whether an address has the scheme of an object store. The rest of it may be invalid."""
+    """Return whether an address starts with an object storage scheme. The rest is not validated."""
     match = _SCHEME.match(address.strip())
     return match is not None and match[1].lower() in _BUCKET_FORMS
 
@@ -142,10 +153,10 @@ def supports_versions(location: Path | Bucket) -> TypeGuard[Bucket]:
 
 
 def parse_repository_address(address: str) -> Path | Bucket:
-    """Return the directory on this machine, or the place in a bucket, that the address of a repository names.
+    """Parse a repository address into a local directory or a bucket location.
 
     Raises:
-        UnsupportedAddress: it is neither a path nor the address of a bucket.
+        UnsupportedAddress: the address is neither a valid path nor a valid bucket URL.
     """
     if is_bucket_address(address):
         return _parse_bucket_address(address.strip())
@@ -155,28 +166,29 @@ def parse_repository_address(address: str) -> Path | Bucket:
 def strip_profile(address: str | Path | Bucket) -> str:
     """Return an address without its profile. Only this form is stored and compared.
 
-    Two processes may reach one repository with different profiles, and an operator may change the profile.
+    The profile is left out because two processes may use different profiles for one repository, and because an
+    operator may change it.
 
     Raises:
-        UnsupportedAddress: it is neither a path nor the address of a bucket.
+        UnsupportedAddress: the address is neither a valid path nor a valid bucket URL.
     """
     location = parse_repository_address(address) if isinstance(address, str) else address
     return str(location._replace(profile="") if isinstance(location, Bucket) else location)
 
 
 def is_repository_name(text: str) -> bool:
-    """Return whether a text is a name from a coordinator's configuration. An address has a slash, a dot or a colon."""
+    """Return whether a string is a repository name rather than an address, which contains a slash, dot or colon."""
     return _REPOSITORY_NAME.fullmatch(text) is not None
 
 
 def parse_configured_repository(key: str, value: object) -> str:
-    """Return the address in a configuration. It is absolute, because the coordinator sends it to nodes elsewhere.
+    """Parse a repository setting. The result is absolute, because the coordinator sends it to nodes on other machines.
 
     Raises:
-        InvalidConfiguration: it is no address. The error names the key.
+        InvalidConfiguration: the value is not a valid address. The message starts with `key`.
     """
     if not isinstance(value, str):
-        raise InvalidConfiguration(detail=f"{key}: `{value}` is not text")
+        raise InvalidConfiguration(detail=f"{key}: `{value}` is not a string")
     try:
         return str(parse_repository_address(value))
     except UnsupportedAddress as error:
@@ -184,15 +196,15 @@ def parse_configured_repository(key: str, value: object) -> str:
 
 
 def parse_optional_repository(key: str, value: object) -> str:
-    """Return the result of `parse_configured_repository`, or an empty text for an empty value."""
+    """Like `parse_configured_repository`, but also accept an empty string."""
     return parse_configured_repository(key, value) if value != "" else ""
 
 
 def parse_named_repositories(key: str, value: object) -> dict[str, str]:
-    """Return the addresses in a table, or in a text such as `offsite=s3://bucket/shop,tape=/mnt/tape`, by name.
+    """Parse a TOML table, or a string like `offsite=s3://bucket/shop,tape=/mnt/tape`, into addresses keyed by name.
 
     Raises:
-        InvalidConfiguration: a name or an address is invalid. The error names the key.
+        InvalidConfiguration: a name or an address is invalid. The message starts with `key`.
     """
     if isinstance(value, Mapping):
         pairs = [(str(name), address) for name, address in value.items()]
@@ -202,132 +214,157 @@ def parse_named_repositories(key: str, value: object) -> dict[str, str]:
     addresses: dict[str, str] = {}
     for name, address in pairs:
         if not is_repository_name(name) or name in addresses or name == DEFAULT_REPOSITORY:
-            detail = f"{key}: `{name}` is not a new name. A name has 1 to 64 letters, digits, `_` and `-`"
-            raise InvalidConfiguration(detail=f"{detail}. `{DEFAULT_REPOSITORY}` is the one of the key `repository`")
+            raise InvalidConfiguration(
+                detail=f"{key}: the repository name `{name}` is invalid or already in use. Use 1 to 64 letters, "
+                f"digits, `_` and `-`. The name `{DEFAULT_REPOSITORY}` is reserved for the `repository` setting"
+            )
         addresses[name] = parse_configured_repository(f"{key}: {name}", address)
     return addresses
 
 
 def build_past_address(address: str, bucket_time: str) -> str:
-    """Return the address of a repository as it was at a time. `bucket_time` is a result of `normalize_utc_time`.
+    """Return an address that opens a repository as it was at `bucket_time`, a result of `normalize_utc_time`.
 
     Raises:
-        UnsupportedAddress: it is not in an S3 bucket.
+        UnsupportedAddress: the repository is not in an S3 bucket.
     """
     location = parse_repository_address(address)
     if not supports_versions(location):
-        raise UnsupportedAddress(address=address, detail="only an S3 bucket can show a repository as it was")
+        raise UnsupportedAddress(
+            address=address, detail="reading an earlier state of a repository requires an S3 bucket"
+        )
     return str(location._replace(bucket_time=bucket_time))
 
 
 def normalize_utc_time(text: str) -> str:
-    """Return a time in UTC, such as `2026-12-20T10:00:00Z`. Without a zone, `text` is the local time of this machine.
+    """Convert a time to UTC, formatted like `2026-12-20T10:00:00Z`. A time without a zone is taken as local time.
 
     Raises:
-        ValueError: it is not a time in the format of ISO 8601.
+        ValueError: `text` is not an ISO 8601 time.
     """
     try:
         return datetime.fromisoformat(text).astimezone(UTC).isoformat().replace("+00:00", "Z")
     except (ValueError, OverflowError):
-        raise ValueError(f"`{text}` is not a time such as 2026-12-20T10:00 or 2026-12-20T10:00Z") from None
+        raise ValueError(f"`{text}` is not a valid time; use the form 2026-12-20T10:00 or 2026-12-20T10:00Z") from None
 
 
 def resolve_shared_repository(address: str) -> str:
-    """Return the address that opens the same repository on every machine. It keeps the profile.
+    """Return an address, including any profile, that opens the same repository on every machine.
 
     Raises:
-        UnsupportedAddress: also if it is a relative path, or one that begins with `~`.
+        UnsupportedAddress: the address is invalid, is a relative path, or starts with `~`.
     """
     location = parse_repository_address(address)
     return str(location) if isinstance(location, Bucket) else resolve_shared_path(address)
 
 
 def _parse_bucket_address(text: str) -> Bucket:
-    # An address may contain a password by mistake. Errors and logs must not repeat it.
-    redacted = re.sub(r"//[^/]*@", "//…@", text.partition("?")[0])
-
-    def build_address_error(detail: object) -> UnsupportedAddress:
-        return UnsupportedAddress(address=_CONTROL.sub("", redacted), detail=detail)
-
-    if _CONTROL.search(text):
-        raise build_address_error("it has control characters")
+    """Parse a bucket URL. Raises UnsupportedAddress, with any credentials and the query string removed."""
     try:
-        parts = urlsplit(text)
-        options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
+        return _parse_bucket_url(text)
     except ValueError as error:
-        raise build_address_error(error) from None
+        # An address may contain a password by mistake, which must not appear in errors or logs.
+        redacted = re.sub(r"//[^/]*@", "//…@", text.partition("?")[0])
+        raise UnsupportedAddress(address=_CONTROL.sub("", redacted), detail=error) from None
+
+
+def _parse_bucket_url(text: str) -> Bucket:
+    """Validate and normalize a URL of the form `SCHEME://BUCKET/PREFIX?OPTIONS`. Raises ValueError with the reason."""
+    if _CONTROL.search(text):
+        raise ValueError("it contains control characters")
+    parts = urlsplit(text)
+    options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
+
     provider = Provider(parts.scheme)
-    account = options.get("account", "")
     form, allowed_options = _BUCKET_FORMS[provider]
-    if "@" in parts.netloc or options.keys() - {*allowed_options}:
-        raise build_address_error(
-            f"it must have the form {form}, and no options except `{'`, `'.join(allowed_options)}`; "
-            "credentials never belong in an address"
+    unknown_options = options.keys() - set(allowed_options)
+    if "@" in parts.netloc or unknown_options:
+        option_names = ", ".join(f"`{name}`" for name in allowed_options)
+        raise ValueError(
+            f"it must have the form {form}, and must not contain credentials. Supported options: {option_names}"
         )
-    # The account never comes from a variable, because the address in a recovery kit must find the repository.
-    lacks_account = provider is Provider.AZURE and _AZURE_ACCOUNT.fullmatch(account) is None
-    if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment or lacks_account:
-        raise build_address_error(f"it must have the form {form}")
+
+    # Never take the account from the environment, because the address in a recovery kit must work on its own.
+    account = options.get("account", "")
+    has_invalid_account = provider is Provider.AZURE and _AZURE_ACCOUNT.fullmatch(account) is None
+    if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment or has_invalid_account:
+        raise ValueError(f"it must have the form {form}")
     prefix = [part for part in parts.path.split("/") if part]
     if not all(map(_PREFIX_PART.fullmatch, prefix)):
-        raise build_address_error("names in a bucket consist of letters, digits and . _ = + -")
+        raise ValueError("each part of the prefix must use only letters, digits and `._=+-`, and not start with `.=+`")
+
     endpoint = parse_endpoint(options.get("endpoint", ""), account)
     if endpoint is None:
-        raise build_address_error("the endpoint has the form https://HOST:PORT")
+        raise ValueError("the endpoint must have the form https://HOST:PORT")
     if "profile" in options and _PROFILE_NAME.fullmatch(options["profile"]) is None:
-        raise build_address_error("the name of a profile consists of letters, digits and . _ @ + : / -")
-    try:
-        bucket_time = normalize_utc_time(options["bucket-time"]) if "bucket-time" in options else ""
-    except ValueError as error:
-        raise build_address_error(error) from None
-    region = options.get("region", "")
-    profile = options.get("profile", "")
-    style = options.get("addressing-style", "path")
-    if style not in ("path", VIRTUAL_STYLE):
-        raise build_address_error("the addressing style is `path` or `virtual`")
-    if style == VIRTUAL_STYLE and (_IP_ENDPOINT.fullmatch(endpoint) or not _HOST_LABEL.fullmatch(parts.netloc)):
-        raise build_address_error(
-            "`addressing-style=virtual` puts the bucket's name before the host name of the endpoint. So the endpoint "
-            "must not be an IP address, and the name must have at most 63 letters, digits and hyphens"
+        raise ValueError("the profile name may contain only letters, digits and `._@+:/-`")
+
+    return Bucket(
+        provider=provider,
+        name=parts.netloc,
+        prefix="/".join(prefix),
+        account=account,
+        endpoint=endpoint,
+        region=options.get("region", ""),
+        bucket_time=normalize_utc_time(options["bucket-time"]) if "bucket-time" in options else "",
+        profile=options.get("profile", ""),
+        addressing_style=_parse_addressing_style(options.get("addressing-style", "path"), parts.netloc, endpoint),
+    )
+
+
+def _parse_addressing_style(style: str, bucket_name: str, endpoint: str) -> str:
+    """Return the value for `Bucket.addressing_style`. Raises ValueError."""
+    if style == "path":
+        # Omit the default, so that each repository has only one address.
+        return ""
+    if style != VIRTUAL_STYLE:
+        raise ValueError("the addressing style must be `path` or `virtual`")
+    if _IP_ENDPOINT.fullmatch(endpoint) or not _HOST_LABEL.fullmatch(bucket_name):
+        raise ValueError(
+            "`addressing-style=virtual` makes the bucket name part of the host name, so the endpoint must not be an "
+            "IP address, and the bucket name must consist of at most 63 letters, digits and hyphens"
         )
-    # The default has no option, so that one repository has one address.
-    style = style if style == VIRTUAL_STYLE else ""
-    return Bucket(provider, parts.netloc, "/".join(prefix), account, endpoint, region, bucket_time, profile, style)
+    return style
 
 
 def parse_endpoint(text: str, account: str = "") -> str | None:
-    """Return the address of a server without a slash at its end, or None if it is invalid.
+    """Return an endpoint URL without trailing slashes, or None if it is invalid.
 
-    Its path may only be an Azure `account`, as in the endpoints of Azurite.
+    The only path allowed is the Azure `account` name, which Azurite's endpoints include.
     """
     if not text:
         return ""
     match = _ENDPOINT.fullmatch(text)
-    if match is None or int(match[3] or 0) > 65_535 or match[4] not in (None, f"/{account}"):
+    if match is None:
         return None
-    return f"{match[1].lower()}://{match[2]}{match[4] or ''}"
+    path = match["path"] or ""
+    if int(match["port"] or 0) > 65_535 or path not in ("", f"/{account}"):
+        return None
+    return f"{match['scheme'].lower()}://{match['netloc']}{path}"
 
 
 def _strip_file_scheme(address: str) -> str:
-    """Return the path in an address, without its scheme."""
+    """Return the path from a plain path or a local `file://` URL. Raises UnsupportedAddress for anything else."""
     text = address.strip()
     if not text:
         raise UnsupportedAddress(address=address, detail="it is empty")
     if _CONTROL.search(text):
-        raise UnsupportedAddress(address=address, detail="it has control characters")
+        raise UnsupportedAddress(address=address, detail="it contains control characters")
+
     match = _SCHEME.match(text)
     if match is None:
-        # POSIX may treat two leading slashes differently, and the repository would get a second name.
+        # POSIX lets two leading slashes have a special meaning. Collapse them, or a repository could get two addresses.
         return "/" + text.lstrip("/") if text.startswith("/") else text
     if match[1].lower() != "file":
-        raise UnsupportedAddress(address=address, detail=f"there is no storage for `{match[0]}`")
+        raise UnsupportedAddress(address=address, detail=f"the scheme `{match[0]}` is not supported here")
+
     try:
         parts = urlsplit(text)
     except ValueError as error:
         raise UnsupportedAddress(address=address, detail=error) from None
     path = unquote(parts.path)
     if parts.netloc not in ("", "localhost") or parts.query or parts.fragment or not path.startswith("/"):
-        raise UnsupportedAddress(address=address, detail="a `file` address has three slashes and an absolute path")
+        raise UnsupportedAddress(address=address, detail="a `file` URL must have three slashes and an absolute path")
     if _CONTROL.search(path):
-        raise UnsupportedAddress(address=address, detail="it has control characters")
+        raise UnsupportedAddress(address=address, detail="it contains control characters")
     return "/" + path.lstrip("/")

@@ -1,14 +1,14 @@
-"""Estimates the rate and the remaining time of long work, for the jobs of the coordinator and for commands alike."""
+"""Estimates the throughput and remaining time of long-running work, for both coordinator jobs and CLI commands."""
 
 from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
 
-# The estimate uses only the recent rate. An incremental backup skips unchanged pages much faster than it reads changed
-# ones, and a repeated restore loads what it has kept much faster than what it must download.
+# Only recent progress is used, because the rate varies widely. An incremental backup skips unchanged pages much faster
+# than it reads changed ones, and a resumed restore loads local data much faster than it downloads the rest.
 _RATE_WINDOW_S = 30.0
-# Samples that are closer together add nothing to the estimate, and a shorter observation gives no estimate yet.
+# The minimum time between samples, and the minimum observation time for an estimate.
 _SAMPLE_INTERVAL_S = 0.5
 
 
@@ -19,17 +19,17 @@ class _Sample:
 
 
 class RateEstimator:
-    """Watches a counter, such as the pages that are done. Times are seconds of a monotonic clock."""
+    """Tracks a progress counter, such as completed pages, over a sliding window. Times are from a monotonic clock."""
 
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque()
         self._done = 0
 
     def record(self, done: int, now_s: float) -> None:
-        """Record the value of the counter. If it has decreased, the estimate starts again."""
+        """Record the counter's current value. A decrease resets the estimate."""
         if done < self._done:
             self._samples.clear()
-        # On a slow link, the counter moves once a minute. The window must then reach back to its previous move.
+        # Sample only on changes. On a slow link they may be a minute apart, and the window must span the last two.
         has_moved = done != self._done
         self._done = done
         if not self._samples or (has_moved and now_s - self._samples[-1].time_s >= _SAMPLE_INTERVAL_S):
@@ -40,7 +40,7 @@ class RateEstimator:
             self._samples.popleft()
 
     def estimate_rate(self, now_s: float) -> float | None:
-        """Return the recent units per second, or None if the counter has not moved yet."""
+        """Return the recent rate in units per second, or None if there is not enough data yet."""
         if not self._samples:
             return None
         oldest = self._samples[0]

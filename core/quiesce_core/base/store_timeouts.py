@@ -1,7 +1,7 @@
-"""The timeouts for requests to a repository, for every kind of store and every process.
+"""Timeouts for repository requests, shared by all storage backends and processes.
 
-They are no settings, because they follow the measured rate of the link. docs/guide/repositories.md states them for
-operators. retries.py and link.py in repository/storage apply them.
+They are not configurable, because they adapt to the link's measured bandwidth. retries.py and link.py in
+repository/storage apply them, and docs/guide/repositories.md documents them for operators.
 """
 
 from __future__ import annotations
@@ -12,44 +12,44 @@ from enum import Enum, auto
 
 import msgspec
 
-# Tests shorten the timeouts of all their processes with this variable. Its value is `StoreTimeouts` in JSON.
+# Tests set this variable to shorten the timeouts in all their processes. Its value is `StoreTimeouts` as JSON.
 TEST_VARIABLE = "QUIESCE_TEST_STORE_TIMEOUTS"
 
 
 class StoreTimeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The timeouts in seconds, and the slowest link for which they are made."""
+    """The timeouts in seconds, and the lowest bandwidth that they are designed for."""
 
-    # A request to a bucket is repeated until it has failed for this time.
+    # How long a failing bucket request is retried.
     outage_s: float = 600.0
-    # Replaces `outage_s` where a quick error helps more than a late success: see `RetryLimit`.
+    # Used instead of `outage_s` when failing fast is better than succeeding late. See `RetryLimit`.
     short_outage_s: float = 5.0
-    # An attempt fails if no byte arrives for this time. An upload gets the time for its bytes in addition.
+    # An attempt fails if no data arrives for this long. Uploads get extra time according to their size.
     silence_s: float = 30.0
-    # The pauses between attempts double from the first to the longest, which is short because the archive, its
-    # copies and the standbys lag for one more pause after an outage.
+    # Bounds of the exponential backoff. The maximum is short, because after an outage the archive, its copies and the
+    # standbys keep lagging until the next attempt.
     first_pause_s: float = 0.2
     max_pause_s: float = 5.0
-    # A request to a directory can neither be cancelled nor repeated. Its caller gives up after this time.
+    # How long a caller waits for a request to a directory, which can be neither cancelled nor retried.
     hang_s: float = 600.0
     # 0.5 Mbit/s.
     min_bytes_per_s: float = 62_500.0
-    # Transfers run in parallel as far as the link can finish all of them in this time.
+    # Parallel transfers are limited to the amount of data that the link can carry in this time.
     in_flight_s: float = 60.0
 
 
 class RetryLimit(Enum):
-    """How long a request to a bucket is repeated."""
+    """How long to retry a failing bucket request."""
 
-    # Through an outage. The address is known to be right, because the coordinator has used it.
+    # Retry throughout an outage. The address is known to be correct, because the coordinator has used it.
     JOB = auto()
-    # Through an outage, unless this process has never reached the server. Then the address is probably wrong.
+    # Like JOB, unless this process has never reached the server, in which case the address is probably wrong.
     COMMAND = auto()
-    # For some seconds, because a gRPC caller or a health check waits for the result.
+    # Retry for only a few seconds, because a gRPC caller or a health check is waiting.
     CALL = auto()
 
 
 def get_store_timeouts() -> StoreTimeouts:
-    """Return the timeouts of this process."""
+    """Return the timeouts in effect for this process."""
     return _parse_timeouts(os.environ.get(TEST_VARIABLE) or "{}")
 
 

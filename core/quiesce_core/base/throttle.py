@@ -1,4 +1,4 @@
-"""Limits a stream of bytes to an average rate, which may change while it runs."""
+"""A bandwidth limiter whose rate can be changed during a transfer."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Callable
 
 # After a pause, the stream may exceed the rate by this many seconds' worth of bytes.
 _BURST_S = 0.25
-# Python handles a signal that arrives just before a wait only after that wait. So a long wait has several parts.
+# Long waits are split up, because a signal that arrives just before a wait is not handled until the wait ends.
 _MAX_WAIT_S = 0.5
 
 
 class Throttle:
-    """Allows `bytes_per_s` on average; 0: no limit. Tests pass in the clock and the sleep function.
+    """Limits the average rate to `bytes_per_s`, where 0 means unlimited. Tests can inject `clock` and `sleep`.
 
-    Several threads may share the rate. Another one may call `set_rate`, and the new rate also applies to running waits.
+    Several threads may share one throttle. Any thread may call `set_rate`, which also affects waits in progress.
     """
 
     def __init__(
@@ -30,20 +30,20 @@ class Throttle:
         self._changed = threading.Event()
         # This wait ends early when the rate changes.
         self._sleep = sleep or (lambda delay_s: self._changed.wait(min(delay_s, _MAX_WAIT_S)))
-        # The time at which all bytes taken so far are within the rate.
+        # When all bytes reserved so far will have been transferred at the allowed rate.
         self._paid_until = clock()
 
     def consume(self, size_bytes: int) -> None:
-        """Wait until `size_bytes` more bytes are within the rate."""
+        """Block until the rate allows another `size_bytes`."""
         delay_s = self.reserve_bytes(size_bytes)
         while delay_s > 0:
             self._sleep(delay_s)
-            # Clear the event before reading the new delay, so that a later change ends the next sleep.
+            # Clear the event before computing the new delay, so that a later rate change interrupts the next sleep.
             self._changed.clear()
             delay_s = self._compute_remaining_s()
 
     def reserve_bytes(self, size_bytes: int) -> float:
-        """Take `size_bytes` more bytes. Return the seconds to wait until they are within the rate."""
+        """Account for `size_bytes` without blocking, and return how many seconds the caller must wait."""
         with self._lock:
             if self._rate <= 0:
                 return 0.0
@@ -52,7 +52,7 @@ class Throttle:
             return max(0.0, self._paid_until - now)
 
     def set_rate(self, bytes_per_s: int) -> None:
-        """Change the rate. It also applies to bytes that were taken but are not yet within the old rate."""
+        """Change the rate, and rescale the remaining wait for bytes that are already reserved."""
         with self._lock:
             if bytes_per_s == self._rate:
                 return

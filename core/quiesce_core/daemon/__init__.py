@@ -1,7 +1,7 @@
-"""The common parts of the daemons: configuration, command line, logs, metrics, memory and child processes.
+"""Infrastructure shared by the daemons: configuration, logging, metrics, memory management and child processes.
 
-`configuration.py` defines a daemon's keys once for the file, the flags and the environment. Nothing here may depend on
-one of the daemons.
+`configuration.py` lets a daemon define each setting once for its file, flags and environment variables. Nothing in this
+package may depend on a specific daemon.
 """
 
 import contextlib
@@ -13,9 +13,9 @@ from quiesce_core.base.imports import freeze_imports
 
 @contextlib.contextmanager
 def speed_up_imports() -> Iterator[None]:
-    """Make the first imports of a daemon or a worker faster.
+    """Speed up the initial imports of a daemon or worker.
 
-    structlog imports `rich` if it is installed, for tracebacks in colour. Daemons do not print them.
+    This also blocks `rich`, which structlog would import for colored tracebacks that daemons never print.
     """
     sys.modules.setdefault("rich", None)  # type: ignore[arg-type]
     with freeze_imports():

@@ -1,7 +1,7 @@
-"""The main program of every child of a daemon. Its arguments are MODULE FUNCTION PARENT-PID MEMORY-BYTES.
+"""The entry point of every child process that a daemon starts. Arguments: MODULE FUNCTION PARENT-PID MEMORY-BYTES.
 
-It calls `FUNCTION(task, parent)`, which may be a coroutine, and tells the daemon how the call has ended. The annotation
-of `task` says how to decode the task.
+It reads a task from standard input, calls `FUNCTION(task, parent)`, and reports the outcome to the daemon. FUNCTION may
+be a coroutine function. The type annotation of its `task` parameter determines how the task is decoded.
 """
 
 from __future__ import annotations
@@ -23,41 +23,45 @@ from quiesce_core.daemon.child_protocol import ChildCrash, ChildDone, ChildError
 
 
 def _limit_memory(limit_bytes: int) -> None:
-    """Limit the memory that this process may reserve. Beyond it, Python raises MemoryError. A lower limit stays."""
+    """Make allocations beyond `limit_bytes` raise MemoryError, unless a lower limit is already in place."""
     hard_limit = resource.getrlimit(resource.RLIMIT_DATA)[1]
     if hard_limit == resource.RLIM_INFINITY or hard_limit > limit_bytes:
         resource.setrlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
 
 
 def _call_function(module: str, name: str, parent: Parent[Any]) -> ChildDone | ChildError:
+    """Import a function, call it with the task from standard input, and return the final message for the daemon."""
     with speed_up_imports():
         from quiesce.errors import QuiesceError
 
         function = getattr(importlib.import_module(module), name)
     task = decode_value(sys.stdin.buffer.readline(), get_type_hints(function)["task"])
     try:
-        if isinstance(call := function(task, parent), Coroutine):
-            # Imported late, because a worker starts faster without it.
+        result = function(task, parent)
+        if isinstance(result, Coroutine):
+            # Imported lazily, so that synchronous workers start faster.
             import asyncio
 
-            # The runner is not closed, because that waits for its threads.
-            asyncio.Runner().run(call)
+            # Do not close the runner, because that would wait for its threads.
+            asyncio.Runner().run(result)
     except QuiesceError as error:
-        # The name of a file, or a quoted value, may be invalid Unicode.
+        # File names and quoted values may contain invalid Unicode, which JSON cannot encode.
         fields = {field: text.encode(errors="backslashreplace").decode() for field, text in error.fields.items()}
         return ChildError(error.reason, fields)
     return ChildDone()
 
 
 def main() -> None:
-    """Run the function, and end the process."""
+    """Set up the child process, run its function, report the outcome to the daemon, and exit."""
     module, name, parent_pid, memory_bytes = sys.argv[1:]
     set_parent_death_signal(signal.SIGKILL)
-    # If the parent ended before the call above, the system sends no signal.
+    # The kernel sends no signal if the parent exited before the call above.
     if os.getppid() != int(parent_pid):
         return
-    # Lines of the log must not get between the messages.
-    parent: Parent[Any] = Parent(sys.stdin.buffer, os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
+
+    # Reserve the original stdout for protocol messages, and redirect all other output to stderr.
+    messages = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
+    parent: Parent[Any] = Parent(sys.stdin.buffer, messages)
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     event_log.set_sink(
         lambda level, event, fields: parent.send(ChildEvent(level, event, fields)),
@@ -65,15 +69,16 @@ def main() -> None:
     )
     _limit_memory(int(memory_bytes))
     keep_freed_memory()
+
     exit_code = 1
     try:
         parent.send(_call_function(module, name, parent))
         exit_code = 0
-    except BaseException as error:  # noqa: BLE001 — the daemon must hear of every cause
+    except BaseException as error:  # noqa: BLE001 — every failure must be reported to the daemon
         traceback.print_exc()
         parent.send(ChildCrash.from_exception(error))
     finally:
-        # A thread may hang in a repository, and Python would wait for it.
+        # A normal exit would wait for all threads, and one of them may be stuck on a repository.
         os._exit(exit_code)
 
 

@@ -1,11 +1,11 @@
-"""What a daemon and its child send each other: one typed value in each line, as JSON.
+"""The protocol between a daemon and its child processes: one typed JSON value per line.
 
-The daemon writes the task to the child's standard input, and may add orders later. A task is never an argument, because
-other users of the machine can read arguments. The child writes a `ChildMessage` for each report, and one for its end.
+The daemon writes a task to the child's standard input, and may follow it with further instructions, called orders. The
+task is never passed on the command line, where other users could read it. The child replies with a `ChildMessage` for
+each report (progress or a result), and a final one with its outcome.
 
-After an upgrade of the package, a daemon that was not restarted yet starts children of the new version. So later
-versions may add optional fields to tasks and reports, but must not remove or change any.
-`make test-upgrade` tests this.
+After a package upgrade, a daemon that has not been restarted launches children of the new version. New versions may
+therefore add optional fields to tasks and reports, but must not remove or change any. `make test-upgrade` checks this.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ class ChildReport(msgspec.Struct, tag="report"):
 
 
 class ChildWarning(msgspec.Struct, tag="warning"):
-    """A line for the log of the daemon."""
+    """A warning for the daemon to log."""
 
     text: str
 
 
 class ChildEvent(msgspec.Struct, tag="event"):
-    """An event of `event_log`, for the log of the daemon."""
+    """An `event_log` event for the daemon to log."""
 
     level: int
     event: str
@@ -47,25 +47,25 @@ class ChildEvent(msgspec.Struct, tag="event"):
 
 
 class ChildDone(msgspec.Struct, tag="done"):
-    """The function has returned."""
+    """The child's function returned normally."""
 
 
 class ChildError(msgspec.Struct, tag="error"):
-    """The function has raised a QuiesceError."""
+    """The child's function raised a QuiesceError."""
 
     reason: str
     fields: dict[str, str]
 
 
 class ChildCrash(msgspec.Struct, tag="crash"):
-    """The function has raised another exception. `origin` has its type and source line. `text` may quote records."""
+    """An unexpected exception. `origin` gives its type and source line. `text` may contain record data."""
 
     origin: str
     text: str
 
     @classmethod
     def from_exception(cls, error: BaseException) -> ChildCrash:
-        """Describe an exception, or the first one of a group."""
+        """Describe an exception. For an exception group, describe its first member."""
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -79,12 +79,12 @@ ChildMessage = ChildReport | ChildWarning | ChildEvent | ChildDone | ChildError 
 
 
 def encode_value(value: object) -> bytes:
-    """Return a value as JSON. It may contain paths, and messages of the protocol."""
+    """Encode a value as JSON, with support for paths and protobuf messages."""
     return msgspec.json.encode(value, enc_hook=_encode_path_or_message)
 
 
 def decode_value(data: bytes | msgspec.Raw, value_type: Any) -> Any:
-    """Return the value that `encode_value` has encoded. Raises msgspec.DecodeError."""
+    """Decode the output of `encode_value`. Raises msgspec.DecodeError."""
     return msgspec.json.decode(data, type=value_type, dec_hook=_decode_path_or_message)
 
 
@@ -98,7 +98,7 @@ def _decode_path_or_message(value_type: Any, text: str) -> Any:
 
 
 class Parent(Generic[Report]):
-    """The daemon, as the function of a child sees it. Any thread may send."""
+    """A child's connection to its daemon. Sending is thread-safe."""
 
     def __init__(self, orders: BinaryIO, messages: BinaryIO) -> None:
         self._orders = orders
@@ -107,26 +107,26 @@ class Parent(Generic[Report]):
         self._next_progress_s = 0.0
 
     def report(self, report: Report) -> None:
-        """Send a report. Each one also moves the deadline for silence."""
+        """Send a report, which also resets the daemon's inactivity timeout for this child."""
         self.send(ChildReport(msgspec.Raw(encode_value(report))))
 
     def is_progress_due(self) -> bool:
-        """Return True at most five times per second, so that reports of progress cost the daemon little."""
+        """Return True at most five times per second, to keep progress reports cheap for the daemon."""
         if (now_s := time.monotonic()) < self._next_progress_s:
             return False
         self._next_progress_s = now_s + _PROGRESS_INTERVAL_S
         return True
 
     def warn(self, text: str) -> None:
-        """Have the daemon log a problem that does not stop the work."""
+        """Ask the daemon to log a non-fatal problem."""
         self.send(ChildWarning(text))
 
     def send(self, message: ChildMessage) -> None:
-        """Send any message."""
+        """Write a message to the daemon and flush it."""
         with self._lock:
             self._messages.write(encode_value(message) + b"\n")
             self._messages.flush()
 
     def iter_orders(self, order_type: type[Value]) -> Iterator[Value]:
-        """Yield what the daemon passes to `Child.send_order`. This blocks, so it needs a thread."""
+        """Yield the values that the daemon passes to `Child.send_order`. This blocks, so run it in its own thread."""
         return (decode_value(line, order_type) for line in self._orders)

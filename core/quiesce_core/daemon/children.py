@@ -1,11 +1,12 @@
-"""The one way in which a daemon runs a child process.
+"""Starts and supervises a daemon's child processes. All daemons use this module to run them.
 
     async with run_child(ARCHIVER, task, silence_s=30) as child:
         async for report in child:
             ...
 
-The loop ends when the child's function returns, and raises the QuiesceError that the function raises. Any other end is
-a `ChildFailed`. The child is dead after the block, and dies with the daemon. `child_main.py` is the other side.
+The loop ends when the child's function returns. If the function raises a QuiesceError, the loop re-raises it, and any
+other failure raises `ChildFailed`. The child is killed when the block exits or the daemon dies. `child_main.py`
+implements the child's side.
 """
 
 from __future__ import annotations
@@ -48,14 +49,14 @@ from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEH
 
 _log = structlog.get_logger("child")
 
-# The least time for the first report. On a busy machine, the start of Python may take longer than `silence_s`.
+# The minimum timeout for the first report. On a busy machine, starting Python may take longer than `silence_s`.
 START_TIMEOUT_S = 120.0
 _EXIT_TIMEOUT_S = 2.0
-# A report may be a whole message of the protocol, in base64.
+# Large enough for a report that contains a maximum-size protobuf message in base64.
 _LINE_BYTES = MESSAGE_BYTES * 3 // 2
 _OUTPUT_BYTES = 4096
 _MACHINE_MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-# The keys of repositories and the exemptions from encryption, the credentials of the daemon, and what tests set.
+# The only QUIESCE_ variables that children inherit: repository encryption, the daemon's credentials, and test hooks.
 _INHERITED_VARIABLES = frozenset(
     (KEY_FILE_VARIABLE, PLAIN_VARIABLE, CERTIFICATES_VARIABLE, INSECURE_VARIABLE, failpoints.ENVIRONMENT, TEST_VARIABLE)
 )
@@ -63,17 +64,17 @@ _INHERITED_VARIABLES = frozenset(
 
 @dataclass(frozen=True)
 class ChildProgram(Generic[Report]):
-    """A kind of child.
+    """Describes one kind of child process.
 
     Args:
-        name: stands for it in the log.
-        entry: `module:function`. The daemon does not import it.
-        report_type: what the function passes to `Parent.report`.
-        memory_bytes: what it may reserve. The default is for work whose memory grows with the store.
-        grace_s: the time to clean up after SIGTERM. 0: it gets SIGKILL at once.
-        may_quote_records: its output and the texts of its bugs must not get into an error or a log.
-        shares_session: it stays in the daemon's session, beyond which Linux may ignore its priority. Other children get
-            their own session, so that Ctrl-C in a terminal only reaches the daemon.
+        name: identifies the child in the log.
+        entry: the function to run, as `module:function`. Only the child imports it.
+        report_type: the type that the function passes to `Parent.report`.
+        memory_bytes: the child's memory limit. The default suits work whose memory use grows with the store.
+        grace_s: the time allowed for cleanup after SIGTERM. If 0, the child gets SIGKILL immediately.
+        may_quote_records: its output and exception messages may contain record data, so omit them from errors and logs.
+        shares_session: keep the child in the daemon's session, because Linux may ignore priorities across sessions.
+            Other children get their own session, so that Ctrl-C in a terminal reaches only the daemon.
     """
 
     name: str
@@ -86,7 +87,7 @@ class ChildProgram(Generic[Report]):
 
 
 class ChildFailed(Exception):
-    """A child could not start, has died, has crashed, or was silent. The text is the `detail` of the caller's error."""
+    """A child failed to start, died, crashed or timed out. Callers use the message as the `detail` of their error."""
 
 
 @contextlib.asynccontextmanager
@@ -98,14 +99,14 @@ async def run_child(
     directory: Path | None = None,
     user: str = "",
 ) -> AsyncIterator[Child[Report]]:
-    """Run a child while the block runs. Raises ChildFailed if it cannot be started.
+    """Run a child process for the duration of the block. Raises ChildFailed if it cannot be started.
 
     Args:
-        program: the kind of child.
-        task: the first argument of its function.
-        silence_s: the maximum time between two reports. None: it is a server, and the calls to it have deadlines.
-        directory: gets its temporary files.
-        user: for whom it calls the nodes.
+        program: the function to run, and its limits.
+        task: the first argument to that function.
+        silence_s: the maximum time between two reports. Use None for a server, whose calls have their own deadlines.
+        directory: where the child creates its temporary files.
+        user: the user on whose behalf the child calls the nodes.
     """
     child = await start_child(program, silence_s=silence_s, directory=directory, user=user)
     async with contextlib.aclosing(child):
@@ -116,12 +117,13 @@ async def run_child(
 async def start_child(
     program: ChildProgram[Report], *, silence_s: float | None, directory: Path | None = None, user: str = ""
 ) -> Child[Report]:
-    """Start a child as `run_child` does. It takes its first order as its task, and the caller must close it."""
+    """Start a child like `run_child`, but leave it to the caller to send the task with `send_order` and to close it."""
+    # Without -P, a user's module in the current directory could shadow one of our packages.
+    command = [sys.executable, "-P", "-m", f"{__package__}.child_main"]
+    command += [*program.entry.split(":"), str(os.getpid()), str(program.memory_bytes)]
     try:
         process = await asyncio.create_subprocess_exec(
-            # Without -P, a user's `nodes.py` in the current directory would hide our package.
-            *(sys.executable, "-P", "-m", f"{__package__}.child_main"),
-            *(*program.entry.split(":"), str(os.getpid()), str(program.memory_bytes)),
+            *command,
             stdin=PIPE,
             stdout=PIPE,
             stderr=PIPE,
@@ -130,12 +132,12 @@ async def start_child(
             start_new_session=not program.shares_session,
         )
     except OSError as error:
-        raise ChildFailed(f"no process could be started: {error}") from error
+        raise ChildFailed(f"could not start a child process: {error}") from error
     return Child(program, process, silence_s)
 
 
 def _build_environment(directory: Path | None, user: str) -> dict[str, str]:
-    # The settings of the daemon and the contexts of its user must not configure the child.
+    # The child must not pick up the daemon's settings or the user's saved contexts.
     environment = {
         name: value
         for name, value in os.environ.items()
@@ -149,7 +151,7 @@ def _build_environment(directory: Path | None, user: str) -> dict[str, str]:
 
 
 class Child(Generic[Report]):
-    """A running child, and the iterator of its reports. One task at a time may wait for a report."""
+    """A running child process. Iterate over it to receive its reports, from only one task at a time."""
 
     def __init__(self, program: ChildProgram[Report], process: Process, silence_s: float | None) -> None:
         assert process.stdin and process.stdout and process.stderr  # noqa: S101, PT018 — they are pipes
@@ -159,7 +161,7 @@ class Child(Generic[Report]):
         self._orders = process.stdin
         self._messages = process.stdout
         self._silence_s = silence_s
-        self._timeout_s = silence_s and max(silence_s, START_TIMEOUT_S)
+        self._timeout_s = max(silence_s, START_TIMEOUT_S) if silence_s else silence_s
         self._output = b""
         self._output_reader = asyncio.create_task(self._keep_last_output(process.stderr))
 
@@ -178,26 +180,26 @@ class Child(Generic[Report]):
         return report
 
     async def wait(self) -> None:
-        """Wait until the function has returned, and ignore its reports. Raises its error, or ChildFailed."""
+        """Wait for the child's function to return, discarding its reports. Raises its QuiesceError, or ChildFailed."""
         async for _ in self:
             pass
 
     def send_order(self, order: object) -> bool:
-        """Send a value to `Parent.iter_orders`. Return False if the child cannot be told now."""
-        # A child that hangs does not read its input. Further orders must not accumulate.
+        """Send a value to `Parent.iter_orders`. Return False if it was dropped because the pipe is closed or full."""
+        # A hung child does not read its input, and orders must not pile up in memory.
         if self._orders.is_closing() or self._orders.transport.get_write_buffer_size():
             return False
         self._orders.write(encode_value(order) + b"\n")
         return True
 
     def send_signal(self, signal_number: signal.Signals) -> None:
-        """Send a signal, unless the process has ended. The reports that it has written until then still arrive."""
+        """Send a signal if the process is still running. Reports that it already wrote are still delivered."""
         if self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 self._process.send_signal(signal_number)
 
     async def aclose(self) -> None:
-        """End the process. A cancellation only shortens its time to clean up."""
+        """Terminate the process. If this is cancelled, the process is killed without waiting out its grace period."""
         try:
             if self._program.grace_s:
                 self.send_signal(signal.SIGTERM)
@@ -210,10 +212,18 @@ class Child(Generic[Report]):
             _log.warning(f"{self._program.name} does not exit", pid=self.pid)
 
     async def _read_report(self) -> Report:
-        # A killed process may leave half a line.
+        """Return the child's next report, logging any warnings and events that precede it.
+
+        Raises:
+            StopAsyncIteration: the child's function returned.
+            QuiesceError: the function raised this error.
+            ChildFailed: the function crashed, or the process exited without reporting an outcome.
+        """
+        # A killed process may leave an incomplete last line.
         while (line := await self._messages.readline()).endswith(b"\n"):
             message = decode_value(line, ChildMessage)
-            if not isinstance(message, ChildReport | ChildWarning | ChildEvent):
+            is_final = isinstance(message, ChildDone | ChildError | ChildCrash)
+            if is_final:
                 await self._wait_for_exit(_EXIT_TIMEOUT_S)
             match message:
                 case ChildReport(value):
@@ -228,22 +238,24 @@ class Child(Generic[Report]):
                     raise reasons.build_error_from_reason(reason, fields)
                 case ChildCrash(origin, text):
                     raise self._log_failure(f"failed with {origin}", text)
+
         await self._wait_for_exit(_EXIT_TIMEOUT_S)
         code = self._process.returncode
         last_line = self._output.decode(errors="replace").strip().rpartition("\n")[2]
-        raise self._log_failure("has ended" if code is None else describe_exit_code(code), last_line)
+        raise self._log_failure("exited" if code is None else describe_exit_code(code), last_line)
 
-    def _log_failure(self, ending: str, quote: str = "") -> ChildFailed:
+    def _log_failure(self, outcome: str, excerpt: str = "") -> ChildFailed:
+        """Log a failure and return the error to raise. `outcome` is a verb phrase, and `excerpt` quotes the child."""
         output = self._output.decode(errors="replace")
         if self._program.may_quote_records:
-            quote = output = ""
-        _log.warning(f"{self._program.name} ended without a result", pid=self.pid, how=ending, output=output)
-        return ChildFailed(f"its process {ending}: {quote:.300}" if quote else f"its process {ending}")
+            excerpt = output = ""
+        _log.warning(f"{self._program.name} ended without a result", pid=self.pid, how=outcome, output=output)
+        return ChildFailed(f"its process {outcome}: {excerpt:.300}" if excerpt else f"its process {outcome}")
 
     async def _wait_for_exit(self, timeout_s: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                # A full pipe would keep the process from ending.
+                # Drain the pipe, because a process that is blocked on writing cannot exit.
                 while await self._messages.read(_LINE_BYTES):
                     pass
                 await self._process.wait()
@@ -255,9 +267,9 @@ class Child(Generic[Report]):
 
 
 def describe_exit_code(code: int) -> str:
-    """Return how a process has ended, such as `was killed by SIGKILL`. A negative code is a signal."""
+    """Describe how a process exited, such as `was killed by SIGKILL`. A negative code indicates a signal."""
     if code >= 0:
-        return f"ended with code {code}"
+        return f"exited with code {code}"
     try:
         return f"was killed by {signal.Signals(-code).name}"
     except ValueError:

@@ -1,7 +1,7 @@
-"""The configuration of a daemon: one list of keys for the file, the flags and the environment.
+"""Daemon configuration. One list of `ConfigKey`s defines the file's keys, the flags and the environment variables.
 
-A parser gets the name of a key and a value from any of the three. It raises InvalidConfiguration, which names the key.
-Flags override the environment, which overrides the file.
+Flags override the environment, which overrides the file. Each setting has a parser, which receives the key name and
+the raw value from any of these sources. Parsers raise InvalidConfiguration with a message that starts with the key.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import is_relative_path, resolve_local_path
 
-# Values of keys, as the help shows them.
+# Metavars: the placeholders that the help shows for option values.
 DURATION = "DURATION"
 SIZE = "SIZE"
 FLAG = ""
 
-# More than any configuration needs. The path may name a device, which could be endless.
+# Far more than any configuration needs. The limit matters if the path is a device with endless output.
 _MAX_FILE_BYTES = 1 << 20
-# These files lie beside the configuration file, and are copied together with it.
+# These files are kept next to the configuration file, and are copied along with it.
 _KEYS_RELATIVE_TO_FILE = ("certificates", "key_file")
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigKey:
-    """One key: how to parse it, its default, and its help text. If `default` is None, a value is required.
+    """A setting with its parser, default and help text. If `default` is None, the setting is required.
 
     docs/reference/settings.md is generated from the keys.
     """
@@ -45,32 +45,34 @@ class ConfigKey:
     parse: Callable[[str, object], Any]
     default: object
     help: str
-    # What the help shows as the value. An option with `FLAG` has no value, but a `--no-` form.
+    # The value's placeholder in the help. A `FLAG` option takes no value, and has a `--no-` form instead.
     metavar: str = "NUMBER"
     # Only `--help-all` lists the option.
     rare: bool = False
 
 
 def read_toml(path: Path, keys: Sequence[ConfigKey]) -> dict[str, object]:
-    """Return the values in a configuration file. Relative paths of certificates and keys start at its directory.
+    """Read the raw values from a configuration file, resolving certificate and key paths relative to its directory.
 
     Raises:
-        InvalidConfiguration: the file cannot be read, is not TOML, or has an unknown key.
+        InvalidConfiguration: the file is unreadable, is not valid TOML, or contains an unknown key.
     """
     try:
         with path.open("rb") as file:
             content = file.read(_MAX_FILE_BYTES + 1)
         if len(content) > _MAX_FILE_BYTES:
-            raise InvalidConfiguration(detail=f"{path}: it is longer than {_MAX_FILE_BYTES} bytes")
+            raise InvalidConfiguration(detail=f"{path}: the file is larger than {_MAX_FILE_BYTES} bytes")
         values = tomllib.loads(content.decode())
     except OSError as error:
         raise InvalidConfiguration(detail=f"{path}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
         raise InvalidConfiguration(detail=f"{path}: {error}") from error
+
     unknown_keys = sorted(set(values) - {key.name for key in keys})
     if unknown_keys:
         known_keys = ", ".join(key.name for key in keys)
-        raise InvalidConfiguration(detail=f"{path}: there is no key `{unknown_keys[0]}`; there are {known_keys}")
+        raise InvalidConfiguration(detail=f"{path}: unknown key `{unknown_keys[0]}`. Valid keys: {known_keys}")
+
     for name in _KEYS_RELATIVE_TO_FILE:
         value = values.get(name)
         if isinstance(value, str) and is_relative_path(value):
@@ -82,28 +84,28 @@ def parse_values(keys: Sequence[ConfigKey], values: Mapping[str, object]) -> dic
     """Return the parsed value of each key. If a value is missing or None, the default is used.
 
     Raises:
-        InvalidConfiguration: a required key is missing, or a value is invalid. The error names the key.
+        InvalidConfiguration: a required key is missing, or a value is invalid.
     """
     parsed: dict[str, Any] = {}
     for key in keys:
         value = values.get(key.name)
         if value is None:
             if key.default is None:
-                raise InvalidConfiguration(detail=f"{key.name}: it is missing, and has no default")
+                raise InvalidConfiguration(detail=f"{key.name}: this setting is required")
             value = key.default
         parsed[key.name] = key.parse(key.name, value)
     return parsed
 
 
 def parse_text(key: str, value: object) -> str:
-    """Parse a text."""
+    """Check that a value is a string, and return it."""
     if not isinstance(value, str):
-        raise InvalidConfiguration(detail=f"{key}: `{value}` is not text")
+        raise InvalidConfiguration(detail=f"{key}: `{value}` is not a string")
     return value
 
 
 def parse_directory(key: str, value: str) -> Path:
-    """Parse the address of a directory on this machine."""
+    """Parse a local path or `file://` URL into an absolute path."""
     try:
         return resolve_local_path(value)
     except UnsupportedAddress as error:
@@ -111,25 +113,25 @@ def parse_directory(key: str, value: str) -> Path:
 
 
 def parse_boolean(key: str, value: object) -> bool:
-    """Parse true or false. Words that are usual in environment variables, such as `yes` and `off`, are accepted."""
+    """Parse a boolean, accepting the spellings that are common in environment variables, such as `yes` and `off`."""
     if isinstance(value, bool):
         return value
     if str(value).lower() in ("true", "1", "yes", "on"):
         return True
     if str(value).lower() in ("false", "0", "no", "off"):
         return False
-    raise InvalidConfiguration(detail=f"{key}: `{value}` is neither true nor false")
+    raise InvalidConfiguration(detail=f"{key}: `{value}` is not a boolean; use true or false")
 
 
 def make_integer_parser(minimum: int, maximum: int) -> Callable[[str, object], int]:
-    """Return a parser of whole numbers from `minimum` to `maximum`."""
+    """Return a parser for integers from `minimum` to `maximum`, inclusive."""
 
     def parse_integer(key: str, value: object) -> int:
         try:
-            # `str` turns True into a text that is not a number, so booleans are refused.
+            # Going through `str` rejects booleans, which `int` would accept.
             number = int(str(value))
         except ValueError:
-            raise InvalidConfiguration(detail=f"{key}: `{value}` is not a whole number") from None
+            raise InvalidConfiguration(detail=f"{key}: `{value}` is not an integer") from None
         if not minimum <= number <= maximum:
             raise InvalidConfiguration(detail=f"{key}: {number} is not between {minimum} and {maximum}")
         return number
@@ -138,7 +140,7 @@ def make_integer_parser(minimum: int, maximum: int) -> Callable[[str, object], i
 
 
 def make_duration_parser(min_ms: int, max_ms: int) -> Callable[[str, object], int]:
-    """Return a parser of durations from `min_ms` to `max_ms` milliseconds. It returns milliseconds."""
+    """Return a parser that converts a duration to milliseconds, and requires it to be from `min_ms` to `max_ms`."""
 
     def parse_duration_ms(key: str, value: object) -> int:
         try:
@@ -150,7 +152,7 @@ def make_duration_parser(min_ms: int, max_ms: int) -> Callable[[str, object], in
 
 
 def parse_size_setting(key: str, value: object) -> int:
-    """Parse a size such as 512MiB, and return its bytes."""
+    """Parse a size such as 512MiB into bytes."""
     try:
         return parse_size_bytes(str(value))
     except ValueError as error:
@@ -158,7 +160,7 @@ def parse_size_setting(key: str, value: object) -> int:
 
 
 def parse_seconds(key: str, value: object) -> float:
-    """Parse a duration of at most one day, and return its seconds."""
+    """Parse a duration of at most one day into seconds."""
     return make_duration_parser(0, DAY_MS)(key, value) / 1000
 
 
@@ -174,7 +176,7 @@ def make_choice_parser(*choices: str) -> Callable[[str, object], str]:
 
 
 def parse_optional_directory(key: str, value: object) -> Path | None:
-    """Parse the address of a directory on this machine. Empty: None."""
+    """Like `parse_directory`, but return None for an empty value."""
     if not isinstance(value, str | Path):
         raise InvalidConfiguration(detail=f"{key}: `{value}` is not a path")
     return parse_directory(key, str(value)) if str(value) else None
@@ -182,47 +184,70 @@ def parse_optional_directory(key: str, value: object) -> Path | None:
 
 SECURITY_KEYS = (
     ConfigKey(
-        "certificates", parse_optional_directory, "",
-        "Directory with ca.crt, tls.crt and tls.key (default: QUIESCE_CERTIFICATES).", "DIR",
+        "certificates",
+        parse_optional_directory,
+        default="",
+        help="Directory containing ca.crt, tls.crt and tls.key (default: QUIESCE_CERTIFICATES).",
+        metavar="DIR",
     ),
     ConfigKey(
-        "key_file", parse_optional_directory, "", "File with the keys of repositories (default: QUIESCE_KEY_FILE).",
-        "FILE", rare=True,
+        "key_file",
+        parse_optional_directory,
+        default="",
+        help="File containing the repository encryption keys (default: QUIESCE_KEY_FILE).",
+        metavar="FILE",
+        rare=True,
     ),
-    ConfigKey("insecure", parse_boolean, False,
-        "Without certificates, talk to other machines. They have all rights.", FLAG),
-)  # fmt: skip
+    ConfigKey(
+        "insecure",
+        parse_boolean,
+        default=False,
+        help="Allow remote connections without TLS. Anyone who connects gets full access.",
+        metavar=FLAG,
+    ),
+)
 
 
 def resolve_certificates_directory(values: Mapping[str, Any]) -> Path | None:
-    """Return the directory with the certificates of a daemon, given its parsed values. None: no TLS and no users.
+    """Return a daemon's certificate directory from its parsed settings, or None to run without TLS and users.
 
     Raises:
-        InvalidConfiguration: other machines could connect to a daemon without certificates.
+        InvalidConfiguration: the daemon would accept remote connections without TLS, and `insecure` is not set.
     """
     certificates: Path | None = values["certificates"]
     if certificates is None and (from_environment := os.environ.get("QUIESCE_CERTIFICATES")):
         certificates = Path(from_environment)
     if certificates is None and not is_loopback(values["listen"].partition("@")[0]) and not values["insecure"]:
-        detail = f"certificates: it is missing, and {values['listen']} is not an address of this machine alone"
-        raise InvalidConfiguration(detail=f"{detail}. See `quiesce certs --help`, or set `insecure`")
+        raise InvalidConfiguration(
+            detail=f"certificates: this setting is required because {values['listen']} is not a loopback address. "
+            "See `quiesce certs --help`, or set `insecure` to run without TLS and authentication"
+        )
     return certificates
 
 
 LOG_KEYS = (
-    ConfigKey("log_format", make_choice_parser("console", "json"), "console", "console or json.", "FORMAT"),
+    ConfigKey(
+        "log_format",
+        make_choice_parser("console", "json"),
+        default="console",
+        help="Log format: console or json.",
+        metavar="FORMAT",
+    ),
     ConfigKey(
         "log_level",
         make_choice_parser("debug", "info", "warning", "error"),
-        "info",
-        "debug, info, warning or error.",
-        "LEVEL",
+        default="info",
+        help="Log level: debug, info, warning or error.",
+        metavar="LEVEL",
     ),
 )
 
 
 def add_config_options(keys: Sequence[ConfigKey]) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add `--config` and one option per key to a command. The command gets each value unparsed, or None."""
+    """Return a decorator that adds `--config` and one option per key to a click command.
+
+    The configuration file supplies the options' defaults. The command receives each value unparsed, or None if unset.
+    """
 
     def load_config_file(context: click.Context, _parameter: click.Parameter, path: Path | None) -> None:
         if path is not None:
@@ -238,29 +263,29 @@ def add_config_options(keys: Sequence[ConfigKey]) -> Callable[[Callable[..., Non
             expose_value=False,
             callback=load_config_file,
             metavar="FILE",
-            help="TOML file with these options as keys.",
+            help="Read settings from this TOML file.",
         )(command)
 
     return add_options
 
 
 def warn_of_unknown_variables() -> None:
-    """Log each environment variable that has the prefix of the running daemon, but names none of its settings.
+    """Warn about environment variables that start with this daemon's prefix but match none of its settings.
 
-    Unlike an unknown key in a file, this is not an error. The Helm values in an old recovery kit may name a setting
-    that was removed, and the cluster must still start from that kit.
+    Unlike an unknown key in a file, this is not an error. The Helm values in an old recovery kit may contain a setting
+    that has since been removed, and the cluster must still start from that kit.
     """
     context = click.get_current_context()
     prefix = f"{context.auto_envvar_prefix}_"
     known_variables = {prefix + parameter.name.upper() for parameter in context.command.params}
     for variable in sorted(os.environ.keys() - known_variables):
         if variable.startswith(prefix):
-            remedy = "See docs/reference/settings.md, and CHANGELOG.md for the successors of removed settings."
+            remedy = "See docs/reference/settings.md for valid settings, and CHANGELOG.md if this one was removed."
             event_log.warning("ignoring an unknown setting", variable=variable, remedy=remedy)
 
 
 class _FlagOption(click.Option):
-    """A flag. Its `--no-` form is not in the help: only a script that overrides a file needs it."""
+    """A flag whose `--no-` form is hidden from the help, since only scripts that override a config file need it."""
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:  # noqa: ARG002
         """Return the flag and its help text."""

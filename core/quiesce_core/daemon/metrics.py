@@ -1,7 +1,7 @@
-"""Metrics over HTTP, in Prometheus' text format, and `/livez` and `/readyz` for probes.
+"""A daemon's HTTP endpoint for Prometheus metrics, and for the `/livez` and `/readyz` health probes.
 
-Each request is answered in its own thread. The values are collected on the event loop of the daemon, because the state
-of the daemon must not be read from other threads.
+Each request is handled in its own thread, but metrics are collected on the daemon's event loop, because the daemon's
+state is not thread-safe.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
 from quiesce_core.server.tls import read_certificate_expiry
 
-# Shorter than the ten seconds that Prometheus waits for an answer.
+# Shorter than Prometheus's default scrape timeout of ten seconds.
 COLLECT_TIMEOUT_S = 8.0
-# All daemons have this metric.
+# Every daemon exports this metric.
 CERTIFICATE_EXPIRES = "certificate_expires_timestamp_seconds"
 
 
 def build_gauge(
     name: str, help_text: str, values: Iterable[tuple[Sequence[str], float]], labels: Sequence[str] = ()
 ) -> GaugeMetricFamily:
-    """Return a metric with a value for each list of label values."""
+    """Return a gauge with one sample for each (label values, value) pair."""
     family = GaugeMetricFamily(f"quiesce_{name}", help_text, labels=labels)
     for label_values, value in values:
         family.add_metric(label_values, value)
@@ -48,21 +48,21 @@ def build_gauge(
 
 
 def build_unlabeled_gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
-    """Return a metric without labels."""
+    """Return a gauge with a single, unlabeled sample."""
     return build_gauge(name, help_text, [((), value)])
 
 
 def build_certificate_metric(expires_ms: int) -> Metric:
-    """Return the metric of a daemon that has a certificate."""
-    help_text = "When the certificate of this daemon expires, or its authority if that is earlier."
+    """Return the gauge for the daemon's certificate expiry."""
+    help_text = "When this daemon's certificate or its certificate authority expires, whichever is earlier."
     return build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000)
 
 
 def build_request_metrics(requests: RequestCounts) -> list[Metric]:
-    """Return the metrics of the requests to a daemon."""
+    """Return the request counter and the request duration histogram."""
     total = CounterMetricFamily("quiesce_requests", "Requests by method and gRPC status.", labels=["method", "code"])
     duration = HistogramMetricFamily(
-        "quiesce_request_duration_seconds", "Time from the arrival of a request to its answer.", labels=["method"]
+        "quiesce_request_duration_seconds", "Time from receiving a request to responding to it.", labels=["method"]
     )
     for method, counts in requests:
         for code, count in counts.codes.items():
@@ -74,25 +74,26 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
 
 
 def build_admission_metrics(pools: Iterable[Pool]) -> list[Metric]:
-    """Return how full the pools of a daemon are, and which callers were refused."""
+    """Return the capacity, usage and refusals of a daemon's resource pools. Pools with the same name are summed."""
     capacities = Counter[tuple[str, ...]]()
     used = Counter[tuple[str, ...]]()
     refusals = Counter[tuple[str, ...]]()
     for pool in pools:
         capacities[pool.name,] += pool.capacity
         for caller_class in CallerClass:
-            used[pool.name, caller_class.name.lower()] += pool.used_by_class[caller_class]
-        # A copy, because another thread may own the pool.
+            used[pool.name, caller_class.metric_label] += pool.used_by_class[caller_class]
+        # Iterate over a copy, because another thread may own the pool.
         for principal, count in dict(pool.refusals).items():
-            refusals[pool.name, principal.caller_class.name.lower(), principal.name] += count
+            refusals[pool.name, principal.caller_class.metric_label, principal.name] += count
+
     refused = CounterMetricFamily(
         "quiesce_admission_refused", "Refusals and evictions by pool and caller.", labels=["pool", "class", "caller"]
     )
     for labels, count in refusals.items():
         refused.add_metric(labels, count)
     return [
-        build_gauge("admission_capacity", "Capacity of a pool.", capacities.items(), ["pool"]),
-        build_gauge("admission_used", "What a class of callers holds of a pool.", used.items(), ["pool", "class"]),
+        build_gauge("admission_capacity", "Capacity of each resource pool.", capacities.items(), ["pool"]),
+        build_gauge("admission_used", "Usage of each resource pool, by caller class.", used.items(), ["pool", "class"]),
         refused,
     ]
 
@@ -101,12 +102,12 @@ class _EventLoopCollector(Collector):
     def __init__(self, collect: Callable[[], Awaitable[list[Metric]]]) -> None:
         self._collect = collect
         self._loop = asyncio.get_running_loop()
-        # Requests that overlap share one collection, so that many of them do not keep the daemon busy.
+        # Concurrent scrapes share one collection, so that a flood of them cannot overload the daemon.
         self._collection: concurrent.futures.Future[list[Metric]] | None = None
         self._lock = threading.Lock()
 
     def collect(self) -> Iterable[Metric]:
-        """Return the current metrics. If the daemon is too slow, the request fails, and Prometheus reports it."""
+        """Collect the metrics on the event loop. On timeout the scrape fails, which Prometheus reports."""
 
         async def collect_with_timeout() -> list[Metric]:
             async with asyncio.timeout(COLLECT_TIMEOUT_S):
@@ -122,12 +123,12 @@ class _EventLoopCollector(Collector):
         return metrics
 
     def describe(self) -> Iterable[Metric]:
-        """Return nothing, because the metrics depend on the state of the daemon."""
+        """Declare no metrics up front, because the set of metrics depends on the daemon's state."""
         return ()
 
 
 class _MetricsServer(ThreadingMixIn, WSGIServer):
-    """Runs one thread for each connection. Until its request has arrived, a connection can be evicted."""
+    """Runs one thread per connection. A connection can be evicted until its request has arrived."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -135,21 +136,21 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
     def __init__(self, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.connections = AdmissionController(host).create_pool(
-            "metrics_connections", METRICS_CONNECTIONS, stranger_share=1
+            "metrics_connections", METRICS_CONNECTIONS, unauthenticated_share=1
         )
         self._slots: dict[socket.socket, Slot] = {}
         self._lock = threading.Lock()
         super().__init__((host, port), _MetricsHandler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Return whether a new connection gets a slot, and so a thread."""
+        """Try to acquire a slot for a new connection. Only connections with a slot get a thread."""
         with self._lock, contextlib.suppress(ServerOverloaded):
-            stranger = Principal.from_address(client_address[0])
-            self._slots[request] = self.connections.acquire(stranger, evict=partial(_shut_down_socket, request))
+            principal = Principal.from_address(client_address[0])
+            self._slots[request] = self.connections.acquire(principal, evict=partial(_shut_down_socket, request))
         return request in self._slots
 
-    def begin_answer(self, request: socket.socket) -> bool:
-        """Keep the slot of a connection until its thread ends. Return False if it was evicted already."""
+    def protect_connection(self, request: socket.socket) -> bool:
+        """Exempt a connection from eviction. Return False if it was already evicted."""
         with self._lock:
             slot = self._slots[request]
             slot.evict = None
@@ -162,29 +163,29 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Print nothing if a client has disconnected."""
+        """Suppress the traceback that would be printed when a client disconnects."""
 
 
 def _shut_down_socket(connection: socket.socket) -> None:
-    """Wake the thread that waits on a socket. The socket is closed later."""
+    """Wake up any thread that is blocked on the socket, without closing the socket yet."""
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
 
 
 class _MetricsHandler(WSGIRequestHandler):
-    # Seconds without any data. A whole request has only two lines.
+    # The idle timeout in seconds. It can be short, because requests are only a few lines long.
     timeout = 10
 
     def parse_request(self) -> bool:
-        """Read the header of a request. Return False to close the connection."""
-        return super().parse_request() and cast("_MetricsServer", self.server).begin_answer(self.connection)
+        """Read the request headers. Return False to close the connection."""
+        return super().parse_request() and cast("_MetricsServer", self.server).protect_connection(self.connection)
 
     def log_message(self, *_: object) -> None:
-        """Print nothing."""
+        """Disable the access log."""
 
 
 def _add_health_probes(metrics_app: Any, is_ready: Callable[[], bool]) -> Any:
-    """Return an application that also answers the probes of Kubernetes."""
+    """Wrap a WSGI application so that it also serves the Kubernetes liveness and readiness probes."""
 
     def handle_request(environment: dict[str, Any], start_response: Callable[..., Any]) -> Any:
         path = environment["PATH_INFO"]
@@ -204,15 +205,15 @@ def serve_metrics(
     is_ready: Callable[[], bool],
     list_pools: Callable[[], Iterable[Pool]] = tuple,
 ) -> Iterator[int]:
-    """Serve metrics and probes at `host:port` while the block runs, and yield the port.
+    """Serve metrics and health probes from a background thread for the duration of the block, and yield the port.
 
-    Call this in a running event loop. If `address` is empty, nothing is served, and the port is 0.
+    Must be called from a running event loop.
 
     Args:
-        address: the address.
-        collect: returns the metrics.
-        is_ready: returns whether the daemon serves clients. It is called in another thread.
-        list_pools: returns the pools of the daemon, whose metrics are added.
+        address: `host:port` to listen on. If empty, no server is started and the port is 0.
+        collect: returns the daemon's metrics. Runs on the event loop.
+        is_ready: returns whether the daemon is serving clients. Called from another thread.
+        list_pools: returns the resource pools to include in the metrics.
 
     Raises:
         AddressInUse: the address is in use, or does not belong to this machine.
@@ -236,12 +237,12 @@ def serve_metrics(
     try:
         yield server.server_port
     finally:
-        # This frees the port at once. A coordinator whose cluster was replaced starts again in the same process.
+        # Free the port immediately, because a coordinator whose cluster was replaced restarts within the same process.
         _shut_down_socket(server.socket)
 
         def stop_server() -> None:
             server.shutdown()
             server.server_close()
 
-        # Do not wait for this here, because a request may be waiting for this same event loop.
+        # Do not block on the shutdown, because a request may be waiting for this event loop.
         asyncio.get_running_loop().run_in_executor(None, stop_server)

@@ -8,24 +8,28 @@ from pathlib import Path
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 
 _EPHEMERAL_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_DEFAULT_FIRST_EPHEMERAL_PORT = 32_768
+_LOWEST_PORT = 10_000
+_CANDIDATE_COUNT = 100
 
 
 def find_free_port() -> int:
-    """Return a port of 127.0.0.1 for a node. Its internal port is free, too.
+    """Return a free port on 127.0.0.1 for a node, such that the matching internal port is also free.
 
-    Both are outside the range that the system uses for outgoing connections. Such a connection could take the port
-    before the node does.
+    Both ports are below the ephemeral range, where an outgoing connection could take them before the node binds them.
     """
     try:
-        lowest = int(_EPHEMERAL_PORT_RANGE.read_text().split()[0])
+        first_ephemeral_port = int(_EPHEMERAL_PORT_RANGE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        lowest = 32_768
-    # Random, because other processes may search at the same time.
-    ports = random.sample(range(10_000, max(lowest - INTERNAL_PORT_OFFSET, 10_100)), 100)
+        first_ephemeral_port = _DEFAULT_FIRST_EPHEMERAL_PORT
+    range_end = max(first_ephemeral_port - INTERNAL_PORT_OFFSET, _LOWEST_PORT + _CANDIDATE_COUNT)
+
+    # Choose randomly, because other processes may be searching at the same time.
+    ports = random.sample(range(_LOWEST_PORT, range_end), _CANDIDATE_COUNT)
     for port in ports:
         with socket.socket() as probe, socket.socket() as internal, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             internal.bind(("127.0.0.1", port + INTERNAL_PORT_OFFSET))
             return port
-    # The caller gets an error, and tries another one.
+    # No candidate was free. The caller will fail to bind this port, and try again.
     return ports[0]

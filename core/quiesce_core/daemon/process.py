@@ -1,4 +1,4 @@
-"""The process of a daemon: how it runs and ends, its logs, its memory, and its reports to systemd."""
+"""Process-level support for daemons: startup and exit, logging, heap trimming, and systemd notifications."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from quiesce_core.server.access import AUDIT_EVENT
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
 from quiesce_core.server.tls import check_own_certificate
 
-# The file descriptor. A test may have replaced `sys.stderr` with an object that has none.
+# Use the descriptor directly, because a test may replace `sys.stderr` with an object that has none.
 _STDERR = 2
 
 
@@ -38,16 +38,16 @@ def run_daemon_process(
     *,
     insecure: bool = False,
 ) -> None:
-    """Run a daemon in this process until it ends. Raises its errors.
+    """Set up this process's credentials, then run a daemon until it stops. The daemon's exceptions propagate.
 
     Args:
-        daemon: the daemon, which handles SIGINT and SIGTERM itself.
-        certificates: the directory of the process' certificates; None: connections are not encrypted.
-        key_file: the file with the keys of repositories; None: the environment names it, if there is one.
-        new_loop: creates the event loop (default: the one of asyncio).
-        insecure: without certificates, the daemon may call other machines.
+        daemon: the daemon's main coroutine function, which must handle SIGINT and SIGTERM itself.
+        certificates: the certificate directory, or None to disable TLS.
+        key_file: the file containing the repository keys, or None to use the environment's setting, if any.
+        new_loop: the event loop factory. Defaults to asyncio's standard loop.
+        insecure: allow connections to other machines without TLS.
     """
-    # If the process crashes, or systemd aborts it because it hangs, show where each thread is.
+    # Dump all thread stacks if the process crashes, or if systemd aborts it because it hangs.
     faulthandler.enable(_STDERR)
     if insecure:
         allow_plain_text()
@@ -55,44 +55,45 @@ def run_daemon_process(
         use_certificates(certificates)
         check_own_certificate()
     if key_file is not None:
-        # Snapshot workers and the nodes of restore drills need the keys, too.
+        # Use the environment, because snapshot workers and restore drill nodes need the keys too.
         os.environ[KEY_FILE_VARIABLE] = str(key_file)
     # Other users of this machine must not read the records.
     os.umask(0o077)
+
     try:
         with asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(daemon())
     finally:
-        # The interpreter needs some time to exit. A signal during that time must not replace the exit code, which can
-        # tell the service manager not to start the daemon again.
+        # A signal during interpreter shutdown must not replace the exit code, because the service manager uses that
+        # code to decide whether to restart the daemon.
         for signal_number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signal_number, signal.SIG_IGN)
 
 
 def restart_process() -> NoReturn:
-    """Run the same command again in this process. As in a crash, nothing is flushed or closed in order.
+    """Re-execute the current command in this process. As in a crash, nothing is flushed or shut down cleanly.
 
-    The process keeps its id, so a service manager notices nothing. Call this on the main thread, because only that
-    thread has the parent-death signal.
+    The PID stays the same, so the service manager does not notice. Call this from the main thread, because the
+    parent-death signal is set only on that thread.
     """
     os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_cli", *sys.argv[1:]])  # noqa: S606
 
 
-# Seconds from the end of a daemon's work to the end of its process.
+# How long the process may take to exit after the daemon has stopped.
 EXIT_TIMEOUT_S = 20.0
 
 
 def schedule_forced_exit() -> None:
-    """End the process with exit code 1 if it still exists after 20 seconds. A daemon calls this when its work is done.
+    """Force an exit with code 1 if the process is still alive after EXIT_TIMEOUT_S. Called when a daemon has stopped.
 
-    gRPC can hang when its last connection closes, with the interpreter lock held (grpc/grpc#42247). Then no Python code
-    could end the process. This timer needs no lock, and prints where all threads hang.
+    gRPC can hang while holding the GIL when its last connection closes (grpc/grpc#42247), and then no Python code can
+    run. faulthandler's timer does not need the GIL, and also dumps all thread stacks.
     """
     faulthandler.dump_traceback_later(EXIT_TIMEOUT_S, exit=True)
 
 
 def configure_logs(*, log_format: str, level: str, **fields: object) -> None:
-    """Configure the logs of the whole process. `log_format` is "console" or "json". Every line contains `fields`."""
+    """Configure process-wide logging to stderr. `log_format` is "console" or "json". Every line includes `fields`."""
     renderers: list[structlog.typing.Processor] = (
         [structlog.processors.JSONRenderer()]
         if log_format == "json"
@@ -115,7 +116,7 @@ def configure_logs(*, log_format: str, level: str, **fields: object) -> None:
 
 
 def log_event(level: int, event: str, fields: dict[str, str]) -> None:
-    """Write an event of code that does not know structlog, such as the client library, in the format of the daemon."""
+    """Write an event to the daemon's log on behalf of code that does not use structlog, such as the client library."""
     structlog.get_logger().log(level, event, **fields)
 
 
@@ -124,20 +125,20 @@ _INTERVAL_S = 10.0
 
 
 class LogRateLimit:
-    """Passes at most `burst` lines of the same event in each interval. A later line reports how many were dropped.
+    """A structlog processor that allows at most `burst` lines per event name in each interval.
 
-    Args:
-        monotonic: returns the time in seconds.
+    The event's first line in a later interval reports the number of dropped lines in its `held_back` field.
     """
 
     def __init__(self, monotonic: Callable[[], float], burst: int = _BURST, interval_s: float = _INTERVAL_S) -> None:
         self._monotonic = monotonic
         self._burst = burst
         self._interval_s = interval_s
+        # For each event name: when its current interval started, and how often it has occurred since.
         self._windows: dict[str, tuple[float, int]] = {}
 
     def __call__(self, _logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-        """Return the line, or raise DropEvent to drop it. The audit log and the debug log stay complete."""
+        """Return the event, or raise DropEvent to discard it. Audit and debug events are never dropped."""
         if event.get("event") == AUDIT_EVENT or method == "debug":
             return event
         name = str(event.get("event"))
@@ -157,7 +158,7 @@ class LogRateLimit:
 def _escape_control_characters(
     _logger: object, _method: str, event: MutableMapping[str, Any]
 ) -> MutableMapping[str, Any]:
-    """Escape characters that could control a terminal or imitate another log line. JSON does this by itself."""
+    """Escape characters that could control a terminal or forge a log line. JSON output is already escaped."""
     for name, value in event.items():
         if isinstance(value, str):
             event[name] = escape_control_characters(value) if name == "exception" else escape_to_single_line(value)
@@ -175,15 +176,15 @@ def _make_field_adder(fields: dict[str, object]) -> structlog.typing.Processor:
 
 
 _TRIM_CHECK_INTERVAL_S = 1.0
-# The growth after which free memory is returned. It is not worth the cost to return less and allocate it again.
+# Trim only after this much growth. Releasing less is not worth the cost of allocating it again.
 _GROWTH_BYTES = 48 << 20
 _PROC_STATUS = Path("/proc/self/status")
 
 
 class HeapTrimmer:
-    """The memory that the process has freed, and that glibc keeps in pieces between used blocks.
+    """Returns freed memory to the operating system when heap fragmentation keeps glibc from doing so.
 
-    After a few hundred large requests this is more than a gigabyte. With another C library this class does nothing.
+    A few hundred large requests can leave over a gigabyte unused. This class does nothing with other C libraries.
     """
 
     def __init__(self) -> None:
@@ -192,26 +193,26 @@ class HeapTrimmer:
         fix_mmap_threshold()
 
     def release_free_memory(self) -> None:
-        """Return the free memory. This takes about 0.1 s per gigabyte, and does not hold the interpreter lock."""
+        """Trim the heap. This takes about 0.1 s per gigabyte, and does not hold the GIL."""
         if self._trim is not None:
             self._trim(0)
 
     async def run(self) -> None:
-        """Return the free memory whenever the process has grown. This runs until it is cancelled."""
+        """Trim the heap whenever resident memory has grown significantly. Runs until cancelled."""
         baseline_bytes = read_resident_bytes()
         while True:
             await asyncio.sleep(_TRIM_CHECK_INTERVAL_S)
             current_bytes = read_resident_bytes()
             if current_bytes > baseline_bytes + _GROWTH_BYTES:
                 await asyncio.to_thread(self.release_free_memory)
-                # The rest is in use, so look again only after further growth.
+                # The remaining memory is in use, so do not trim again until it grows further.
                 current_bytes = baseline_bytes = read_resident_bytes()
             baseline_bytes = min(baseline_bytes, current_bytes or baseline_bytes)
 
 
 def read_resident_bytes(status_file: Path = _PROC_STATUS) -> int:
-    """Return the memory of this process in bytes, without mapped files; 0 if the system does not report it."""
-    # The process may have no free file descriptor. That must not end it.
+    """Return this process's resident memory in bytes, excluding mapped files, or 0 if it is unavailable."""
+    # Running out of file descriptors must not crash the daemon here.
     with contextlib.suppress(OSError):
         for line in status_file.read_text().splitlines():
             if line.startswith("RssAnon:"):
@@ -219,17 +220,17 @@ def read_resident_bytes(status_file: Path = _PROC_STATUS) -> int:
     return 0
 
 
-# The socket of systemd, for units with `Type=notify_systemd` and `WatchdogSec=`. Child processes must not inherit it.
-# Without it, the functions below do nothing.
+# The environment variable with systemd's notification socket, for units with `Type=notify` and `WatchdogSec=`.
+# If it is unset, the functions below do nothing. Child processes must not inherit it.
 NOTIFY_SOCKET = "NOTIFY_SOCKET"
-# Reports for each period of the watchdog. One may be late.
+# Ping several times per watchdog period, so that one late ping is harmless.
 _PINGS_PER_PERIOD = 3
 
 
 def notify_systemd(state: str) -> None:
-    """Send a message of sd_notify(3), such as `STOPPING=1`."""
+    """Send an sd_notify(3) message, such as `STOPPING=1`."""
     if address := os.environ.get(NOTIFY_SOCKET):
-        # A daemon also works without systemd.
+        # Ignore errors, because the daemon does not depend on systemd.
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.sendto(state.encode(), address)
 
@@ -240,7 +241,7 @@ def report_ready_to_systemd(
 ) -> Iterator[None]:
     """Report that the daemon is ready. Within the block, reset the watchdog each time `check_progress` returns.
 
-    If `check_progress` does not return, or the event loop hangs, systemd ends the process and starts it again.
+    If `check_progress` or the event loop hangs, systemd kills and restarts the process.
     """
     notify_systemd("READY=1")
     watchdog_task = asyncio.create_task(_ping_watchdog(check_progress))

@@ -1,8 +1,8 @@
-"""The process pool of backups and restores. Threads would not help, because rocksdict holds the interpreter lock.
+"""A streaming process pool for backups and restores. Threads would not help, because rocksdict holds the GIL.
 
-`ProcessPoolExecutor`, pebble and loky start almost as fast, but they return the result of a task in one piece, and
-collect results whether or not the caller is ready for them. A page of large records can exceed the memory of a backup,
-so this pool streams the results, and a process waits while its socket is full.
+`ProcessPoolExecutor`, pebble and loky start almost as fast, but they return a task's result in one piece, and collect
+results whether or not the caller is ready for them. A page of large records can exceed a backup's memory limit, so this
+pool streams results with backpressure: a worker blocks while its socket is full.
 """
 
 from __future__ import annotations
@@ -33,28 +33,30 @@ from quiesce_core.base.parent_death import set_parent_death_signal
 Task = TypeVar("Task")
 Result = TypeVar("Result")
 
-# For several results, so that a process continues while the caller reads from another one. The system may grant less.
+# Buffers several results, so that a worker can continue while the caller reads from another. The kernel may cap it.
 _SOCKET_BYTES = 1 << 20
-# With a second task in its queue, a process is not idle while the caller is busy.
+# A second queued task keeps a worker from idling while the caller is busy.
 _TASKS_PER_PROCESS = 2
 _POLL_INTERVAL_S = 0.5
 
 
 class PoolProcessFailed(Exception):
-    """A process of the pool has died or hangs. `detail` continues a sentence whose subject is the process."""
+    """A worker process died or hung. `detail` is a verb phrase, such as "exited with code 1"."""
 
     def __init__(self, detail: str) -> None:
-        super().__init__(f"a process of the pool {detail}")
+        super().__init__(f"a worker process {detail}")
         self.detail = detail
 
 
 class _TaskEnd(NamedTuple):
+    """The message that follows a task's last result, or reports its failure."""
+
     error: Exception | None = None
 
 
 @dataclass
 class _ForkedProcess:
-    """The part of `subprocess.Popen` that the pool needs, for a fork."""
+    """Gives a forked process the subset of the `subprocess.Popen` interface that the pool uses."""
 
     pid: int
     returncode: int | None = None
@@ -73,23 +75,23 @@ class _ForkedProcess:
 class _PoolMember:
     process: subprocess.Popen[bytes] | _ForkedProcess
     connection: Connection
-    # For each unfinished task, oldest first: the messages that have arrived, and that the caller has not read yet.
+    # One queue per unfinished task, oldest first, with the received messages that the caller has not consumed yet.
     inboxes: deque[deque[Any]] = field(default_factory=deque)
 
 
 class ProcessPool(Generic[Task, Result]):
-    """Runs tasks in processes that inherit the caller's priority, and end with `close` or with the calling thread.
+    """Runs tasks in worker processes, which inherit the caller's priority and die on `close` or with its thread.
 
-    All methods except `close`, and the iterators of results, may raise PoolProcessFailed or the error of any task.
+    The result iterators and all methods except `close` may raise PoolProcessFailed, or an exception from any task.
     After an error, the pool can only be closed.
 
     Args:
         run: returns or yields the results of one task.
-        count: the number of processes. If the system refuses some, the pool logs a warning and works with fewer.
-        start_method: a fork inherits the modules and open files at almost no cost, but `run` must not use anything
-            that another thread may have locked. "spawn" starts a new interpreter, and pickles `run`.
-        on_wait: is called regularly during a wait for results, and may raise an error to end the wait.
-        timeout_s: a process counts as hanging if the caller has waited this long for its next message.
+        count: the number of workers. If some cannot be started, the pool logs a warning and continues with fewer.
+        start_method: "fork" inherits modules and open files at almost no cost, but `run` must not use anything that
+            another thread may have locked. "spawn" starts a new interpreter, and pickles `run`.
+        on_wait: called periodically while waiting for results. It may raise an exception to abort the wait.
+        timeout_s: a worker is considered hung once the caller has waited this long for its next message.
     """
 
     def __init__(
@@ -111,17 +113,18 @@ class ProcessPool(Generic[Task, Result]):
 
     @property
     def capacity(self) -> int:
-        """The number of unfinished tasks that keeps all processes busy."""
+        """How many outstanding tasks are needed to keep all workers busy."""
         return len(self._members) * _TASKS_PER_PROCESS
 
     def submit(self, task: Task) -> Iterator[Result]:
-        """Start a task, and return its results. A pool without processes calls `run` in this process.
+        """Send a task to the least busy worker, and return an iterator over its results.
 
-        To keep only one result in memory, exhaust the iterators in the order of the calls.
+        If the pool has no workers, the task runs in this process. To keep only one result in memory at a time, consume
+        the iterators in the order of submission.
         """
         if not self._members:
             return iter(self._run(task))
-        # Equally busy processes take turns, so that consecutive tasks run in parallel.
+        # Break ties round-robin, so that consecutive tasks run in parallel.
         member = min(self._members, key=lambda member: len(member.inboxes))
         self._members.remove(member)
         self._members.append(member)
@@ -132,20 +135,20 @@ class ProcessPool(Generic[Task, Result]):
         return self._iter_results(member, inbox)
 
     def has_capacity(self) -> bool:
-        """Return whether a process needs another task. This moves all available results into memory."""
+        """Return whether any worker can take another task. This reads all available results into memory."""
         for member in self._members:
             while member.inboxes and member.connection.poll():
                 self._receive_message(member)
         return any(len(member.inboxes) < _TASKS_PER_PROCESS for member in self._members)
 
     def wait_until_idle(self) -> None:
-        """Wait until all tasks have finished. This moves their results into memory."""
+        """Wait until all tasks have finished. This reads their results into memory."""
         for member in self._members:
             while member.inboxes:
                 self._receive_message(member)
 
     def close(self) -> None:
-        """Kill the processes, and wait until they can write no more files."""
+        """Kill the workers and wait for them to exit, so that they cannot write any more files."""
         for member in self._members:
             member.process.kill()
             member.connection.close()
@@ -161,7 +164,8 @@ class ProcessPool(Generic[Task, Result]):
             yield inbox.popleft()
 
     def _receive_message(self, member: _PoolMember) -> None:
-        # Counting polls ignores the time for which the caller was suspended.
+        """Wait for a worker's next message and queue it for its oldest task, or raise that task's exception."""
+        # Count polls instead of using a deadline, so that time spent suspended does not cause a timeout.
         for _ in range(math.ceil(self._timeout_s / _POLL_INTERVAL_S)):
             if member.connection.poll(_POLL_INTERVAL_S):
                 break
@@ -185,10 +189,10 @@ class ProcessPool(Generic[Task, Result]):
             raise self._build_timeout_error() from None
         except (EOFError, OSError) as error:
             member.process.kill()
-            raise PoolProcessFailed(f"has ended with code {member.process.wait()}") from error
+            raise PoolProcessFailed(f"exited with code {member.process.wait()}") from error
 
     def _build_timeout_error(self) -> PoolProcessFailed:
-        return PoolProcessFailed(f"has not answered for {self._timeout_s} s")
+        return PoolProcessFailed(f"did not respond within {self._timeout_s} s")
 
     def _start_member(self, start_method: Literal["fork", "spawn"]) -> _PoolMember:
         parent_socket, child_socket = socket.socketpair()
@@ -213,7 +217,7 @@ def _fork_process(run: Callable[[Task], Iterable[Result]], connection: Connectio
         gc.freeze()
         _serve_tasks(run, connection, parent_pid)
     finally:
-        # The callers would clean up for the parent, and remove its temporary files.
+        # Never return into the parent's code, whose cleanup would remove the parent's temporary files.
         os._exit(1)
 
 
@@ -229,7 +233,7 @@ def _spawn_process(connection: Connection) -> subprocess.Popen[bytes]:
 
 
 def _serve_standard_input(parent_pid: int) -> None:
-    """The main function of a spawned process. Its first message is the function that runs the tasks."""
+    """The entry point of a spawned worker. The first message that it receives is the function to run."""
     keep_freed_memory()
     connection = Connection(sys.stdin.fileno())
     with contextlib.suppress(ConnectionError):
@@ -237,8 +241,12 @@ def _serve_standard_input(parent_pid: int) -> None:
 
 
 def _serve_tasks(run: Callable[[Task], Iterable[Result]], connection: Connection, parent_pid: int) -> None:
+    """The worker's main loop: run each task from the parent, and send back its results followed by a `_TaskEnd`.
+
+    A task's exception is sent in the `_TaskEnd`. The worker exits when the connection closes or the parent dies.
+    """
     set_parent_death_signal(signal.SIGKILL)
-    # If the parent ended before the call above, the system sends no signal.
+    # The kernel sends no signal if the parent exited before the call above.
     if os.getppid() != parent_pid:
         return
     tasks: SimpleQueue[Task] = SimpleQueue()
@@ -250,7 +258,7 @@ def _serve_tasks(run: Callable[[Task], Iterable[Result]], connection: Connection
         finally:
             os._exit(1)
 
-    # Without this thread, both ends could wait for each other to empty the socket.
+    # Receive in a separate thread, or parent and worker could deadlock with both blocked on sending.
     threading.Thread(target=receive_tasks, name="tasks", daemon=True).start()
     while True:
         try:

@@ -1,8 +1,8 @@
-"""OrientDB's JSON export: read it, import it, write it, and compare two exports.
+"""Reads, imports, writes and compares files in OrientDB's JSON export format.
 
-Start with `import_database` in importer.py and `export_database` in exporter.py. The names below are the public
-interface of the package. An import never writes to a database that clients can see before the whole file has been
-checked.
+Start with `import_database` in imports/importer.py and `export_database` in exporter.py. The names below are the
+package's public interface. An import always validates the whole file before it writes to a database that clients can
+see.
 """
 
 from quiesce_core.orientdb.compare import Differences, compare_exports

@@ -1,4 +1,4 @@
-"""Compare two exports, or an export and a database, and give the path of each difference.
+"""Compares two exports, or an export and a database, and reports the path of each difference.
 
 Records, classes, indexes and record clusters are compared.
 """
@@ -28,12 +28,11 @@ _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 
 @dataclass(slots=True)
 class Differences:
-    """The differences between two databases: all are counted, the first are listed."""
+    """The differences between two databases. All of them are counted, but only the first MAX_LISTED are kept."""
 
-    # The number of equal records.
     equal_records: int = 0
     count: int = 0
-    # Counts by the kind of thing that differs: record, class, ...
+    # The number of differences for each kind of object, such as "record" or "class".
     counts_by_kind: dict[str, int] = field(default_factory=dict)
     # The first MAX_LISTED differences.
     listed: list[Difference] = field(default_factory=list)
@@ -72,7 +71,9 @@ def _diff_records(left: ExportedRecord, right: ExportedRecord, *, versions: bool
 
 
 def _describe_record_kind(record: ExportedRecord) -> str:
-    return "document" if record.kind == _DOCUMENT else "flat record" if record.flat else "blob"
+    if record.kind == _DOCUMENT:
+        return "document"
+    return "flat record" if record.flat else "blob"
 
 
 def _describe_blob_content(record: ExportedRecord) -> str:
@@ -90,15 +91,15 @@ class DatabaseContent:
 def compare_exports(
     left: Path, right: Path, *, versions: bool = True, differences: Differences | None = None
 ) -> Differences:
-    """Compare two export files, without the records of the engine itself.
+    """Compare two export files, ignoring OrientDB's internal records.
 
-    The files are read in parallel. Memory is bounded by their largest record and by their definitions.
+    The files are streamed side by side, so memory use depends only on their largest record and their definitions.
 
     Args:
-        left: a file.
-        right: another file.
-        versions: also compare the versions of the records.
-        differences: add the differences to this object.
+        left: the first export.
+        right: the second export.
+        versions: also compare record versions.
+        differences: an existing object to add the differences to.
 
     Raises:
         MalformedExport, TruncatedExport, FileUnusable: a file cannot be read.
@@ -110,7 +111,7 @@ def compare_exports(
 
 
 def read_export_content(path: Path) -> DatabaseContent:
-    """Return the content of an export as an import would write it: dates are numbers, and links have their types."""
+    """Return an export's content as an import would store it, with dates as numbers and with typed links."""
     survey = survey_export(path)
 
     def read_records() -> Iterator[ExportedRecord]:
@@ -121,7 +122,8 @@ def read_export_content(path: Path) -> DatabaseContent:
         with ExportReader(path) as reader:
             for part in reader:
                 if isinstance(part, list):
-                    yield from links.add_link_types(dates.convert_dates(survey.filter_imported_records(part)))
+                    records = survey.filter_imported_records(part)
+                    yield from links.add_link_types(dates.convert_dates(records))
 
     return DatabaseContent(survey.build_schema().definition, read_records())
 
@@ -129,24 +131,28 @@ def read_export_content(path: Path) -> DatabaseContent:
 def compare_databases(
     differences: Differences, left: DatabaseContent, right: DatabaseContent, *, versions: bool = True
 ) -> None:
-    """Add the differences between two databases."""
+    """Compare the schemas and records of two databases, and add the results to `differences`."""
     differences.extend(diff_schemas(left.definition, right.definition))
-    for left_record, right_record in pair_records(
+
+    # The first two fields of a record are its id: the record cluster and the position.
+    record_pairs = pair_records(
         _require_ascending_rids(left.records), _require_ascending_rids(right.records), lambda record: record[:2]
-    ):
+    )
+    for left_record, right_record in record_pairs:
         if left_record and right_record:
             if not differences.extend(_diff_records(left_record, right_record, versions=versions)):
                 differences.equal_records += 1
         elif unmatched := left_record or right_record:
-            # A blob is not always text.
-            texts = [record and record.body.decode("utf-8", "replace") for record in (left_record, right_record)]
-            differences.add(Difference("record", unmatched.rid, "", *texts))
+            # A blob is not necessarily valid UTF-8.
+            left_text = left_record.body.decode("utf-8", "replace") if left_record else None
+            right_text = right_record.body.decode("utf-8", "replace") if right_record else None
+            differences.add(Difference("record", unmatched.rid, "", left_text, right_text))
 
 
 def _require_ascending_rids(records: Iterator[ExportedRecord]) -> Iterator[ExportedRecord]:
     last_rid = (-1, -1)
     for record in records:
         if record[:2] <= last_rid:
-            raise InvalidRequest(detail=f"records are not in the order of their ids, at {record.rid}")
+            raise InvalidRequest(detail=f"records must be sorted by id, but {record.rid} is out of order")
         last_rid = record[:2]
         yield record

@@ -1,7 +1,8 @@
-"""Convert the dates that an export contains as text.
+"""Converts the dates that an export stores as strings into Unix milliseconds.
 
-Up to 1.4 (exporter version 5), every date is `yyyy-MM-dd HH:mm:ss:SSS`. Engines from 2.1 on write dates in embedded
-documents as `yyyy-MM-dd HH:mm:ss`. Both use the time zone of the database, which the export does not name.
+OrientDB 1.4 and earlier (up to exporter version 5) write every date as `yyyy-MM-dd HH:mm:ss:SSS`. OrientDB 2.1 and
+later write dates in embedded documents as `yyyy-MM-dd HH:mm:ss`. Both forms use the database's time zone, which the
+export does not record.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 
 
 def parse_date_ms(text: str, zone: tzinfo) -> int | None:
-    """Return a date of an export in milliseconds since 1970, or None if the text is not a date."""
+    """Parse a date string from an export into Unix milliseconds. Return None if it is not a valid date."""
     match = _DATE_TEXT.fullmatch(text)
     if not match:
         return None
@@ -45,10 +46,10 @@ def parse_date_ms(text: str, zone: tzinfo) -> int | None:
 
 @dataclass(slots=True)
 class DateConverter:
-    """Converts dates that are texts into milliseconds, the form of all other dates in an export.
+    """Converts date strings into Unix milliseconds, which is how an export stores all other dates.
 
-    Args (of the constructor):
-        types: property types by class and name, with inherited properties.
+    Attributes:
+        types: the declared type of each property, including inherited ones, by class name and property name.
         zone: the time zone of the exported database.
         exporter_version: the exporter version of the file.
     """
@@ -58,13 +59,13 @@ class DateConverter:
     exporter_version: int
     # The number of converted fields.
     converted_count: int = 0
-    # The number of fields that stay text: they look like dates but have no date type, or have one but cannot be read.
+    # The number of fields left as strings: untyped strings that look like dates, and typed dates that do not parse.
     unconverted_count: int = 0
-    # The paths of the first LISTED of them.
+    # The paths of the first MAX_LISTED unconverted fields.
     unconverted_paths: list[str] = field(default_factory=list)
 
     def convert_dates(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
-        """Return the records with their dates as numbers. Other records are returned unchanged."""
+        """Return the records with their date strings converted. Records without date strings are unchanged."""
         candidate_indexes = maybe_dated(records)
         if not candidate_indexes:
             return records
@@ -81,35 +82,45 @@ class DateConverter:
         return record if fields == body else record._replace(body=format_json(fields).encode("ascii"))
 
     def _convert_document_dates(self, fields: JsonPairs, path: str) -> JsonPairs:
+        """Return a document with its date strings converted to milliseconds, and `@fieldTypes` updated to match.
+
+        A string is converted only if the schema or `@fieldTypes` declares it as a date. Unparsable dates, and untyped
+        strings that look like dates, stay strings and are reported. `path` prefixes the field names in that report.
+        """
         values_by_name: dict[str, Any] = dict(fields)
         entries = [entry.rpartition("=") for entry in values_by_name.get("@fieldTypes", "").split(",") if entry]
         codes = {name: code for name, _, code in entries}
         declared_types = self.types.get(values_by_name.get("@class", ""), {})
+
         for name, value in values_by_name.items():
             if name.startswith("@"):
                 continue
             if not isinstance(value, str) or isinstance(value, JsonNumber):
                 values_by_name[name] = self._convert_nested_dates(value, f"{path}{name}")
                 continue
+
             has_date_type = declared_types.get(name) in _DATE_TYPES or codes.get(name) in _DATE_TYPE_CODES
             date_ms = parse_date_ms(value, self.zone) if has_date_type else None
             if date_ms is not None:
                 values_by_name[name] = JsonNumber(date_ms)
                 codes.setdefault(name, "t")
                 self.converted_count += 1
-            elif has_date_type or (
-                declared_types.get(name) is None and name not in codes and self._looks_like_legacy_date(value)
-            ):
-                # Remove the type: if the text does not fit it, the whole record is unreadable.
+                continue
+
+            is_untyped = declared_types.get(name) is None and name not in codes
+            if has_date_type or (is_untyped and self._looks_like_legacy_date(value)):
+                # Drop the type code, because a value that does not match its type makes the whole record unreadable.
                 if codes.get(name) in _DATE_TYPE_CODES:
                     del codes[name]
                 self._record_unconverted(f"{path}{name}")
+
         values_by_name.pop("@fieldTypes", None)
         if codes:
             values_by_name["@fieldTypes"] = ",".join(f"{name}={code}" for name, code in codes.items())
         return JsonPairs(values_by_name.items())
 
     def _convert_nested_dates(self, value: Any, path: str) -> Any:
+        """Convert the dates in any documents embedded in `value`. Date strings in collections are only reported."""
         if isinstance(value, JsonPairs):
             if any(key == "@type" for key, _ in value):
                 return self._convert_document_dates(value, f"{path}.")
@@ -121,9 +132,10 @@ class DateConverter:
         return value
 
     def _looks_like_legacy_date(self, text: str) -> bool:
-        """Whether a text without a type has the form in which old engines wrote dates."""
+        """Return whether this is an old export, and the untyped string is in the date format of old exports."""
         match = _DATE_TEXT.fullmatch(text)
-        return 0 < self.exporter_version <= LAST_UNTYPED_DATES_VERSION and bool(match and match[7])
+        has_milliseconds = match is not None and match[7] is not None
+        return 0 < self.exporter_version <= LAST_UNTYPED_DATES_VERSION and has_milliseconds
 
     def _record_unconverted(self, field_path: str) -> None:
         self.unconverted_count += 1

@@ -1,4 +1,4 @@
-"""The file or stream that an export is written to. A file appears under its name only when it is complete."""
+"""The destination of an export: a stream, or a file that gets its final name only when it is complete."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from isal import isal_zlib
 
 from quiesce_core.base.durable_files import OutputFile, build_write_error
 
-# Levels that isal compresses. At each of them, isal is faster than zlib's fastest level. zlib does the other levels.
+# The compression levels that use isal, which beats zlib's fastest level at each of them. Other levels use zlib.
 _ISAL_LEVELS: Final = (1, 2, 3)
 _DEFAULT_BUFFER_BYTES: Final = 1 << 20
-# The output of a compressor depends on the sizes of its input blocks. It gets blocks of one fixed size, so that equal
-# content gives equal bytes, independent of the number of writes.
+# A compressor's output depends on how its input is split. Feeding it fixed-size blocks makes the output reproducible,
+# regardless of the number of writes.
 _BLOCK_BYTES: Final = 256 << 10
+# This `wbits` value selects a gzip header without a timestamp or file name, which also keeps the output reproducible.
+_GZIP_WBITS: Final = 31
 
 
 class _Compressor(Protocol):
@@ -25,7 +27,7 @@ class _Compressor(Protocol):
 
 
 def build_export_path(name: str, database: str, *, gzip: bool = True) -> Path:
-    """Return the path of an export, named like in OrientDB: `.json` is added if the name has no dot, then `.gz`.
+    """Return an export's path using OrientDB's naming rules: append `.json` if the name has no dot, then `.gz`.
 
     Quotes around the name are removed, as OrientDB's console does.
     """
@@ -43,12 +45,12 @@ class ExportStream:
     """Writes an export to an open file, such as standard output. Raises FileUnusable if it cannot be written."""
 
     def __init__(self, file: BinaryIO, name: object = "the output", *, level: int | None = 1) -> None:
-        """Start to write.
+        """Set up the stream.
 
         Args:
             file: the open file. `discard` closes it.
-            name: its name in errors.
-            level: compression level, 0 to 9. None: no compression.
+            name: how error messages refer to the file.
+            level: the gzip level from 0 to 9, or None for no compression.
         """
         self.name = name
         self.bytes_out = 0
@@ -58,17 +60,16 @@ class ExportStream:
         self._buffer = bytearray()
 
     def _create_compressor(self) -> _Compressor | None:
-        # 31 selects a gzip header without time and name, so that equal content gives equal bytes.
         if self._level is None:
             return None
         if self._level in _ISAL_LEVELS:
-            compressor: _Compressor = isal_zlib.compressobj(self._level, isal_zlib.DEFLATED, 31)
+            compressor: _Compressor = isal_zlib.compressobj(self._level, isal_zlib.DEFLATED, _GZIP_WBITS)
             return compressor
-        return zlib.compressobj(self._level, zlib.DEFLATED, 31)
+        return zlib.compressobj(self._level, zlib.DEFLATED, _GZIP_WBITS)
 
     def _translate_os_error(self, error: OSError) -> Exception:
         if isinstance(error, BrokenPipeError):
-            # The reader of standard output has ended. That is no error of the export.
+            # The process that was reading standard output exited. This is not an export failure.
             return error
         return build_write_error(self.name, error)
 
@@ -91,7 +92,7 @@ class ExportStream:
         self.bytes_out += len(data)
 
     def restart(self) -> bool:
-        """Discard the content and start again. Return False if a part of it has already been sent."""
+        """Discard the content and start over. Return False if that is impossible because data was already sent."""
         if self.bytes_out:
             return False
         self._compressor = self._create_compressor()
@@ -99,7 +100,7 @@ class ExportStream:
         return True
 
     def publish(self) -> None:
-        """Write the rest of the content. Blocks on the disk."""
+        """Flush the remaining content. This blocks on disk I/O."""
         try:
             if self._compressor:
                 self._write_to_file(self._compressor.compress(bytes(self._buffer)))
@@ -132,7 +133,7 @@ class ExportFile(ExportStream):
 
         Args:
             path: the final path.
-            level: compression level, 0 to 9. None: no compression.
+            level: the gzip level from 0 to 9, or None for no compression.
             buffer_bytes: the size of the write buffer.
             overwrite: replace an existing file.
         """
@@ -151,7 +152,7 @@ class ExportFile(ExportStream):
         return super().restart()
 
     def publish(self) -> None:
-        """Make the content durable and give the file its final name. Blocks on the disk."""
+        """Make the content durable and give the file its final name. This blocks on disk I/O."""
         super().publish()
         self._output.publish()
 

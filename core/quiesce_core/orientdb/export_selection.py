@@ -1,11 +1,12 @@
-"""Select the parts of a database that go into an export, so that the file can be imported without other files.
+"""Selects the parts of a database that go into an export, keeping the file self-contained.
 
-OrientDB exports only what its filters name. It leaves out the super-classes of an included class, the record clusters
-of a class, and the users. Its own importer then refuses the file. Quiesce also includes the classes that an included
-class extends or links to, without their records, and the record clusters of every class.
+OrientDB exports only what matches the filters. It omits the superclasses and record clusters of an included class, as
+well as the users, and its own importer then rejects the file. Quiesce therefore also includes the classes that an
+included class extends or links to (without their records), and the record clusters of every class. A class or record
+cluster is called "filled" here if its records are exported, not just its definition.
 
-If the database has no roles, the export can add the role `admin`, and the user `admin` if a password is given. Without
-them, OrientDB's importer with `-preserveRids=true` fails, because a class is missing. Without that option, it creates a
+If the database has no roles, the export can add an `admin` role, and an `admin` user if a password is specified.
+Without them, OrientDB's importer fails on a missing class when run with `-preserveRids=true`, and otherwise creates a
 database that no user can log in to.
 """
 
@@ -14,7 +15,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from quiesce import reasons
 from quiesce.records.schema import Schema
@@ -31,7 +32,7 @@ from quiesce.v1.databases_pb2 import (
 from quiesce_core.orientdb.options import EngineVersion, ExportOptions, is_class_selected, is_cluster_selected
 from quiesce_core.records.lossless_json import quote_json_string
 
-# Classes of users, roles and rights. Without their records, no user can log in after OrientDB's import.
+# The classes for users, roles and rights. Without their records, no user can log in after an import into OrientDB.
 SECURITY_CLASSES: Final = frozenset({"oidentity", "orole", "osecuritypolicy", "ouser"})
 
 
@@ -46,10 +47,10 @@ class ExportSelection:
 
 
 def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection:
-    """Return the parts of a database that the options select.
+    """Apply the export filters, and add the class and record cluster definitions that the selection depends on.
 
     Raises:
-        UnknownClass, UnknownRecordCluster: an option names a class or record cluster that does not exist.
+        UnknownClass, UnknownRecordCluster: an option refers to a class or record cluster that does not exist.
     """
     _check_filter_names(schema, options)
     database = schema.definition
@@ -57,11 +58,14 @@ def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection
     filled_clusters = frozenset(
         cluster.id for cluster in database.clusters if _exports_records(cluster, schema, filled_classes, options)
     )
+
     class_names = _collect_class_dependencies(filled_classes, schema)
-    # Always keep the record clusters of the security classes. Every OrientDB database has them: a filler with the same
-    # id and another name would conflict with them.
+    # Always keep the record clusters of the security classes. They exist in every OrientDB database, so a filler
+    # (a placeholder record cluster) with the same id and a different name would conflict with them.
     owner_names = class_names | (SECURITY_CLASSES & schema.classes.keys())
     cluster_ids = filled_clusters.union(*(schema.classes[name].cluster_ids for name in owner_names))
+
+    # Skip indexes that are still being built.
     indexes = (index for index in database.indexes if not index.HasField("build"))
     selected = Database(
         classes=[definition for name, definition in schema.classes.items() if name in class_names],
@@ -75,14 +79,15 @@ def _select_classes_with_records(schema: Schema, options: ExportOptions) -> set[
     """Return the lower-case names of the classes whose records are exported."""
     names = {name for name in schema.classes if is_class_selected(name, options)}
     if options.security is False:
-        # Leave out the classes of users and roles, unless another class needs them.
+        # Omit the security classes, unless another class depends on them.
         return names & _collect_class_dependencies(schema.classes.keys() - SECURITY_CLASSES, schema)
     return names | (SECURITY_CLASSES & schema.classes.keys())
 
 
 def _exports_records(cluster: RecordCluster, schema: Schema, filled_classes: set[str], options: ExportOptions) -> bool:
+    """Return whether the export includes the records of a record cluster."""
     owner = to_lower_case(schema.owners[cluster.id].name) if cluster.id in schema.owners else None
-    # No filter applies to the records that OrientDB's import needs.
+    # The filters never exclude records that OrientDB's importer needs.
     if to_lower_case(cluster.name) in ENGINE_CLUSTERS or (owner in SECURITY_CLASSES and options.security is not False):
         return True
     return (owner is None or owner in filled_classes) and is_cluster_selected(cluster.id, schema, options)
@@ -123,31 +128,46 @@ _RESOURCES: Final = (
 _RIGHTS: Final = ("create", "read", "beforeUpdate", "afterUpdate", "delete", "execute")
 
 
+class AddedRecord(NamedTuple):
+    """A role, user or security policy that is written to the export, but does not exist in the database."""
+
+    cluster: int
+    position: int
+    body: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class SecuredDatabase:
-    """A database with roles and users, and the records to add to it: cluster id, position, body."""
+    """A database definition extended with the security classes, and the records to export for those classes."""
 
     database: Database
-    records: tuple[tuple[int, int, bytes], ...]
+    records: tuple[AddedRecord, ...]
 
 
 def add_admin_security(database: Database, engine: EngineVersion, password: str | None) -> SecuredDatabase:
-    """Return the database with the role `admin`, and with the user `admin` if a password is given."""
+    """Return a copy of a database definition with OrientDB's security classes, and the records for an administrator.
+
+    Each concrete class gets a new record cluster and a unique index on `name`. The records are an `admin` role, a
+    security policy if the target `engine` supports policies, and an `admin` user if `password` is not None.
+    """
     secured = Database()
     secured.CopyFrom(database)
     has_policies = not engine.fixed_clusters
+    class_names = ["OSecurityPolicy", "ORole", "OUser"] if has_policies else ["ORole", "OUser"]
+
     first_cluster_id = max((cluster.id for cluster in database.clusters), default=-1) + 1
-    names = [*(["OSecurityPolicy"] if has_policies else []), "ORole", "OUser"]
-    ids = {name: first_cluster_id + offset for offset, name in enumerate(names)}
-    counts = {"OSecurityPolicy": 1, "ORole": 1, "OUser": int(password is not None)}
+    cluster_ids = {name: first_cluster_id + offset for offset, name in enumerate(class_names)}
+    record_counts = {"OSecurityPolicy": 1, "ORole": 1, "OUser": 0 if password is None else 1}
     secured.clusters.extend(
-        RecordCluster(id=ids[name], name=to_lower_case(name), records=counts[name]) for name in names
+        RecordCluster(id=cluster_ids[name], name=to_lower_case(name), records=record_counts[name])
+        for name in class_names
     )
+
     secured.classes.append(ClassDefinition(name="OIdentity", abstract=True))
     if has_policies:
         properties = [_build_name_property(), PropertyDefinition(name="active", type="BOOLEAN")]
         properties += [PropertyDefinition(name=right, type="STRING") for right in _RIGHTS]
-        secured.classes.append(_build_class_definition("OSecurityPolicy", ids, properties))
+        secured.classes.append(_build_class_definition("OSecurityPolicy", cluster_ids, properties))
     role_properties = [
         _build_name_property(),
         PropertyDefinition(name="mode", type="BYTE"),
@@ -162,15 +182,15 @@ def add_admin_security(database: Database, engine: EngineVersion, password: str 
         PropertyDefinition(name="roles", type="LINKSET", linked_class="ORole"),
         PropertyDefinition(name="status", type="STRING", mandatory=True, not_null=True),
     ]
-    secured.classes.append(_build_class_definition("ORole", ids, role_properties, "OIdentity"))
-    secured.classes.append(_build_class_definition("OUser", ids, user_properties, "OIdentity"))
-    secured.indexes.extend(_build_name_index(name) for name in names)
-    return SecuredDatabase(secured, tuple(_build_security_records(database, ids, password)))
+    secured.classes.append(_build_class_definition("ORole", cluster_ids, role_properties, "OIdentity"))
+    secured.classes.append(_build_class_definition("OUser", cluster_ids, user_properties, "OIdentity"))
+    secured.indexes.extend(_build_name_index(name) for name in class_names)
+    return SecuredDatabase(secured, tuple(_build_security_records(database, cluster_ids, password)))
 
 
-def _build_security_records(
-    database: Database, cluster_ids: dict[str, int], password: str | None
-) -> list[tuple[int, int, bytes]]:
+def _build_security_records(database: Database, cluster_ids: dict[str, int], password: str | None) -> list[AddedRecord]:
+    """Return the administrator's policy, role and user, each at position 0 of its class's record cluster."""
+    # 31 is OrientDB's bit mask for all rights.
     rules = ",".join(f'"{resource}":31' for resource in _RESOURCES)
     role = '"@class":"ORole","name":"admin","mode":1,"inheritedRole":null,"rules":{' + rules + "}"
     records = []
@@ -183,12 +203,12 @@ def _build_security_records(
         password_hash = quote_json_string(_hash_password(password, database))
         user = f'"@class":"OUser","name":"{ADMIN_USER}","password":{password_hash},"status":"ACTIVE"'
         records.append((cluster_ids["OUser"], f'{user},"roles":["#{cluster_ids["ORole"]}:0"],"@fieldTypes":"roles=n"'))
-    return [(cluster, 0, b"{" + body.encode("ascii") + b"}") for cluster, body in records]
+    return [AddedRecord(cluster, position=0, body=b"{" + fields.encode("ascii") + b"}") for cluster, fields in records]
 
 
 def _hash_password(password: str, database: Database) -> str:
-    # Not derived from the password, which the salt would reveal. Constant for a database, because equal databases must
-    # give equal exports.
+    # The salt is derived from the database rather than random, because exports must be reproducible. It must not be
+    # derived from the password, because it would then leak the password.
     salt = hashlib.sha256(f"quiesce {database.id} {database.name}".encode()).digest()[:_HASH_BYTES]
     digest = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, _ITERATIONS, _HASH_BYTES)
     return f"{{PBKDF2WithHmacSHA256}}{digest.hex().upper()}:{salt.hex().upper()}:{_ITERATIONS}"

@@ -1,4 +1,4 @@
-"""Export a database as OrientDB's JSON, from one consistent scan."""
+"""Exports a database in OrientDB's JSON format. All data comes from one scan, so the file is consistent."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ExportLayout,
 from quiesce_core.orientdb.options import ExportOptions
 from quiesce_core.records.scans import ExportClient, write_scan
 
-# A note names at most so many records.
+# The maximum number of records listed in a note of the report.
 _MAX_LISTED = 5
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _DEFAULT_OPTIONS = ExportOptions()
 
 
 class ExportProgress:
-    """Receives the progress of an export. The methods do nothing; override them."""
+    """Progress callbacks for an export. They do nothing by default; override the ones that you need."""
 
     def on_scan_started(self, records: int) -> None:
-        """The scan has started, or has started again after a failure. It will return about `records` records."""
+        """Called when the scan starts, or restarts after a failure, with the approximate number of records."""
 
     def on_records_written(self, records: int) -> None:
-        """`records` records have been written so far."""
+        """Called with the total number of records written so far."""
 
     def on_cluster_done(self, name: str, records: int) -> None:
-        """All records of a record cluster have been written."""
+        """Called when all records of a record cluster have been written."""
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class ExportReport:
     """The result of an export."""
 
     database: str
-    # None: an open file.
+    # None if the export was written to a file descriptor.
     file: Path | None
     # The OrientDB version that the file is written for.
     orientdb_version: str
@@ -53,7 +53,7 @@ class ExportReport:
     classes: int
     indexes: int
     bytes_out: int
-    # Records of the database that are not in the file, by the name of their record cluster.
+    # The number of records that were not exported, by record cluster name.
     left_out: dict[str, int] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
@@ -68,33 +68,35 @@ async def export_database(
     overwrite: bool = False,
     progress: ExportProgress | None = None,
 ) -> ExportReport:
-    """Write the state of a database at one log position. Equal content gives equal bytes.
+    """Export a database as of a single log position, while other clients keep reading and writing.
 
-    Reads and writes of other clients continue meanwhile.
+    The output is reproducible: the same content always produces the same bytes.
 
     Args:
-        client: the client of the cluster.
-        database: its name.
-        target: the path of the file; `build_export_path` returns OrientDB's name for it. Or the number of an open
-            file, such as 1 for standard output. If the connection to the node breaks, an export to a path starts again.
-            An export to an open file fails if it has already written data.
-        options: content and form; parse_export_options reads them in the spelling of OrientDB's console.
+        client: a client connected to the cluster.
+        database: the name of the database.
+        target: a path (see `build_export_path`), or a file descriptor such as 1 for standard output. If the
+            connection to the node breaks, an export to a path starts over. An export to a file descriptor fails
+            if it already wrote data.
+        options: what to export and how. `parse_export_options` builds them from OrientDB's console syntax.
         gzip: compress the file.
         overwrite: replace an existing file.
-        progress: receives the progress.
+        progress: progress callbacks.
 
     Raises:
-        FileExists, FileUnusable, UnknownDatabase, UnknownClass, UnknownRecordCluster, ...: the export failed. It left
-        no new file, and an existing file is unchanged.
+        FileExists, FileUnusable, UnknownDatabase, UnknownClass, UnknownRecordCluster, ...: the export failed. No new
+            file is left behind, and an existing file is unchanged.
     """
     level = options.level if gzip else None
     if isinstance(target, Path):
         file: ExportStream = ExportFile(target, level=level, buffer_bytes=options.buffer_bytes, overwrite=overwrite)
     else:
         file = ExportStream(os.fdopen(target, "wb", options.buffer_bytes, closefd=False), level=level)
+
     try:
-        begin = partial(_ScanWriter, file, database, options, progress or ExportProgress())
-        writer = await write_scan(client, database, begin, _ScanWriter.write_scan_message, file.restart)
+        # Each attempt at the scan gets a new writer, which is created from the scan's first message.
+        create_writer = partial(_ScanWriter, file, database, options, progress or ExportProgress())
+        writer = await write_scan(client, database, create_writer, _ScanWriter.write_scan_message, file.restart)
         report = writer.finish_export()
         await asyncio.to_thread(file.publish)
         report.file = target if isinstance(target, Path) else None
@@ -115,6 +117,7 @@ class _ScanWriter:
         progress: ExportProgress,
         first_message: ScanResponse,
     ) -> None:
+        """Plan the export from the database definition in the scan's first message, and write the file's header."""
         self._file = file
         self._options = options
         self._progress = progress
@@ -123,7 +126,7 @@ class _ScanWriter:
         self._layout = ExportLayout(first_message.database, options)
         self._log_index = first_message.index
         self._notes: list[str] = []
-        # Records with invalid reserved keys: their number, and the first ones with the reason.
+        # The number of records with invalid reserved keys, and the ids and reasons of the first few.
         self._invalid_count = 0
         self._invalid_listed: list[str] = []
         self._counts_by_cluster: dict[int, int] = {}
@@ -136,9 +139,9 @@ class _ScanWriter:
         try:
             index, text, counts = self._formatter.format_scan(message)
         except ValueError as error:
-            raise QuiesceError(detail=f"an answer of the scan cannot be read: {error}") from error
+            raise QuiesceError(detail=f"cannot decode a scan response: {error}") from error
         if index != self._log_index:
-            raise QuiesceError(detail=f"a scan changed from index {self._log_index} to {index}")
+            raise QuiesceError(detail=f"the log index changed from {self._log_index} to {index} during a scan")
         if counts:
             self._write_records(text, counts)
 
@@ -150,7 +153,7 @@ class _ScanWriter:
         self._progress.on_records_written(self._record_count)
 
     def _write_header(self) -> RecordTexts:
-        """Write the text before the records, and return their formatter."""
+        """Write everything that precedes the database's records, and return the native formatter for the records."""
         layout = self._layout
         self._progress.on_scan_started(layout.record_count)
         self._file.write(layout.format_header())
@@ -169,10 +172,9 @@ class _ScanWriter:
     def _format_special_record(
         self, layout: ExportLayout, cluster: int, position: int, version: int, kind: int, body: bytes
     ) -> bytes | None:
-        """Return the text of a record that is not a plain document, or None to leave it out."""
+        """Format a record that the native formatter does not handle. Return None to omit the record."""
         if (cluster, position) in ENGINE_RECORD_STUBS:
-            # OrientDB has its own records at these ids, so the file cannot contain others there.
-            self._notes.append(f"record #{cluster}:{position} is not in the file: OrientDB keeps its own there")
+            self._notes.append(f"record #{cluster}:{position} was not exported, because OrientDB reserves that id")
             return None
         if kind == _DOCUMENT and (reason := reserved_key_error(body)) is not None:
             self._invalid_count += 1
@@ -187,13 +189,17 @@ class _ScanWriter:
         self._counts_by_cluster[cluster] = self._counts_by_cluster.get(cluster, 0) + records
 
     def _report_finished_clusters(self, next_cluster: int) -> None:
-        """Report the finished record cluster, and the empty ones between it and the following one."""
+        """Report the current record cluster as done, along with any empty ones before `next_cluster`."""
         for cluster, name in self._cluster_names.items():
             if self._current_cluster <= cluster < next_cluster:
                 self._progress.on_cluster_done(name, self._counts_by_cluster.get(cluster, 0))
         self._current_cluster = next_cluster
 
     def finish_export(self) -> ExportReport:
+        """Write any generated security records and the footer, and return the report.
+
+        The caller fills in the report's `file` and `bytes_out` after it has flushed the file.
+        """
         layout = self._layout
         options = self._options
         if options.records:
@@ -203,9 +209,10 @@ class _ScanWriter:
                 self._write_records(self._separator + text, [(cluster, 1)])
             self._report_finished_clusters(MAX_CLUSTER_ID + 1)
         self._file.write(layout.format_footer())
+
         if self._invalid_count:
             self._notes.append(
-                f"invalid keys of {format_amount(self._invalid_count, 'records')} are not in the file: "
+                f"invalid keys were omitted from {format_amount(self._invalid_count, 'records')}: "
                 + ", ".join(self._invalid_listed)
             )
         return ExportReport(

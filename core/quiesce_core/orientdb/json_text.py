@@ -1,14 +1,12 @@
-"""Write JSON so that OrientDB's importer reads it.
+"""Workarounds for OrientDB's importer, which misreads some of the JSON that OrientDB's own exporter writes.
 
-The importer misreads some texts that OrientDB's own exporter writes.
+In records, the type code `b` means both BYTE and BINARY, and the importer tells them apart by the value's length. A
+byte below -99 aborts the import in all versions from 2.2 to 3.2. An empty binary aborts it in 2.2, and becomes null in
+3.x. Neither happens without the type code, so the export "masks" it as `name==b`, an entry that OrientDB ignores
+(docs/formats/record.md). Quiesce's import restores the original type and value.
 
-In records: the type code `b` stands for BYTE and BINARY, and the importer tells them apart by the length of the text. A
-byte below -99 ends the import in all engines from 2.2 to 3.2. An empty binary ends it in 2.2, and becomes null in 3.x.
-Without the code, neither happens. Quiesce's own entry `name==b` (docs/formats/record.md) keeps the type, and Quiesce's
-import restores the value.
-
-In the schema: for the default value and the pattern of a property, the importer removes each double quote and keeps the
-backslash that JSON puts before it. The default value `sequence("s").next()` then makes every insert fail.
+In a property's default value and pattern, the importer removes each double quote but keeps the backslash that escapes
+it. The default value `sequence("s").next()` would then make every insert fail.
 """
 
 from __future__ import annotations
@@ -37,9 +35,9 @@ _ESCAPE_REPLACEMENTS = {
 
 
 def to_ascii_json(text: bytes) -> bytes:
-    """Rewrite the strings of JSON text with the escapes that OrientDB reads. Numbers stay unchanged.
+    """Convert JSON to ASCII, using only the escapes that OrientDB understands. Numbers are left unchanged.
 
-    `text` must be valid JSON in UTF-8. Outside strings, the only white space may be blanks.
+    `text` must be valid UTF-8 JSON, with no whitespace other than spaces between its tokens.
     """
     if not text.isascii() or b"\x7f" in text:
         text = _NOT_ASCII.sub(escape_character, text.decode()).encode("ascii")
@@ -53,6 +51,7 @@ def _normalize_escape(match: re.Match[bytes]) -> bytes:
     if escape[1:2] != b"u":
         return _ESCAPE_REPLACEMENTS.get(escape, escape)
     code = int(escape[2:].decode(), 16)
+    # A double quote or a backslash must stay escaped. Other printable ASCII characters need no escape.
     if code in (0x22, 0x5C):
         return b"\\" + bytes([code])
     return bytes([code]) if 0x20 <= code < 0x7F else escape.lower()
@@ -66,16 +65,17 @@ def minimize_json_escapes(text: bytes) -> bytes:
 _BYTE_SUFFIX = "=b"
 _MASKED_BYTE_SUFFIX = "==b"
 _UNSAFE_BYTE_VALUE = re.compile(rb':(?:-1[0-2]\d[,}]|"")')
-# A quoted text. Single quotes stay. Double quotes become single quotes, if the text contains no other quotes.
+# A quoted SQL literal. The group captures the content of a double-quoted literal that contains no other quotes.
 _QUOTED_LITERAL = re.compile(r"""'[^']*'|"([^"']*)\"""")
 # Default values that OrientDB evaluates: lists, maps and function calls. All others are plain text.
 _COMPUTED_DEFAULT = re.compile(r"\s*(?:[\[{]|\w+\s*\()")
 _REGEXP_TOKEN = re.compile(r"\\Q.*?(?:\\E|\Z)|\\.|\"", re.DOTALL)
+# Takes one `@fieldTypes` entry and the document's fields. Returns the new entry and the field values to replace.
 _TypeEntryRewriter = Callable[[str, dict[str, Any]], tuple[str, dict[str, Any]]]
 
 
 def mask_unsafe_byte_fields(body: bytes) -> bytes:
-    """Return a document's body without the values that end OrientDB's import."""
+    """Mask the BYTE and BINARY fields of a document body that would abort OrientDB's import."""
     if b"=b" not in body or not _UNSAFE_BYTE_VALUE.search(body):
         return body
     return _rewrite_body_field_types(body, _mask_type_entry)
@@ -91,6 +91,7 @@ def _rewrite_body_field_types(body: bytes, rewrite_entry: _TypeEntryRewriter) ->
 
 
 def _rewrite_field_types(value: Any, rewrite_entry: _TypeEntryRewriter) -> Any:
+    """Apply `rewrite_entry` to each `@fieldTypes` entry in a parsed JSON value, including nested documents."""
     if isinstance(value, JsonPairs):
         fields = JsonPairs((key, _rewrite_field_types(item, rewrite_entry)) for key, item in value)
         values_by_name = dict(fields)
@@ -113,7 +114,10 @@ def _mask_type_entry(entry: str, values_by_name: dict[str, Any]) -> tuple[str, d
         return entry, {}
     if _is_unsafe_byte(values_by_name[name]):
         return name + _MASKED_BYTE_SUFFIX, {}
-    return (name + _MASKED_BYTE_SUFFIX, {name: None}) if values_by_name[name] == "" else (entry, {})
+    if values_by_name[name] == "":
+        # An empty binary is exported as null.
+        return name + _MASKED_BYTE_SUFFIX, {name: None}
+    return entry, {}
 
 
 def _unmask_type_entry(entry: str, values_by_name: dict[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -122,16 +126,18 @@ def _unmask_type_entry(entry: str, values_by_name: dict[str, Any]) -> tuple[str,
         return entry, {}
     if _is_unsafe_byte(values_by_name[name]):
         return name + _BYTE_SUFFIX, {}
-    return (name + _BYTE_SUFFIX, {name: ""}) if values_by_name[name] is None else (entry, {})
+    if values_by_name[name] is None:
+        return name + _BYTE_SUFFIX, {name: ""}
+    return entry, {}
 
 
 def _is_unsafe_byte(value: Any) -> bool:
-    """Whether a value is a byte below -99. Its text has four characters, so the importer takes it for base64."""
+    """Return whether a value is a byte below -99. OrientDB's importer mistakes its four characters for base64."""
     return isinstance(value, JsonNumber) and len(value) == len("-100") and value[0] == "-"
 
 
 def replace_double_quotes_in_default(text: str) -> str | None:
-    """Return a default value without double quotes, with the same meaning; None if there is no such text."""
+    """Return an equivalent default value that uses no double quotes, or None if there is none."""
     if '"' not in text:
         return text
     if text.count('"') == 2 and text[0] == text[-1] == '"':
@@ -143,7 +149,7 @@ def replace_double_quotes_in_default(text: str) -> str | None:
 
 
 def escape_double_quotes_in_regexp(text: str) -> str:
-    """Return a regular expression without double quotes, with the same meaning."""
+    """Return an equivalent regular expression that contains no literal double quotes."""
     return _REGEXP_TOKEN.sub(_escape_quotes_in_token, text)
 
 

@@ -1,9 +1,10 @@
-"""The links of an export: add their missing types, and check their targets.
+"""Adds missing type codes to the links in an export, and checks their targets.
 
-Engines up to 1.7 write no type for a link, a list of links or a map of links. For a set of links, they write the type
-of any set. Later engines still omit the types of link maps, and of links among other values. In these cases, OrientDB's
-import takes each text that looks like a record id for a link, unless the schema declares it as a string. The same rules
-apply here.
+In JSON, a link is just a string such as "#12:3", and only its type code in `@fieldTypes` marks it as a link. OrientDB
+1.7 and earlier write no code for a link, a list of links or a map of links, and only the generic set code for a set of
+links. Later versions still omit the codes of link maps, and of links mixed with other values. In these cases,
+OrientDB's importer treats every string that looks like a record id as a link, unless the schema declares it as a
+string. This module follows the same rules.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ from quiesce_core.orientdb.sections import ExportInfo
 from quiesce_core.records.links import LinkChecker
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 
-# The first exporter version (of 2.0) that writes the type of links, and of lists and sets of links.
+# The first exporter version (OrientDB 2.0) that writes type codes for links, link lists and link sets.
 FIRST_TYPED_LINKS_VERSION = 9
 
 _TYPED_RID = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})")
 _CODE_BY_LINK_TYPE = {"LINK": "x", "LINKLIST": "z", "LINKSET": "n", "LINKBAG": "g", "LINKMAP": "m"}
-# Property types with which a value may contain links, and the item types for which this is true.
+# The other property types whose values may contain links, provided that their item type also allows it.
 _TYPES_ALLOWING_LINKS = frozenset({"", "ANY", "EMBEDDED", "EMBEDDEDLIST", "EMBEDDEDSET", "EMBEDDEDMAP"})
 _ITEM_TYPES_ALLOWING_LINKS = frozenset({"", "ANY", "LINK"})
 _UNDECLARED = PropertyDefinition()
@@ -36,22 +37,23 @@ _UNDECLARED = PropertyDefinition()
 def check_and_remap_links(
     records: list[ExportedRecord], checker: LinkChecker, known_records: KnownRecords
 ) -> list[ExportedRecord]:
-    """Return records with the new ids in their links. Native code sorts out those that `checker` need not see."""
-    resolved, suspect_indexes = known_records.look(records, DOCUMENT, checker.map_rid is not None)
+    """Check the records' links and translate them to the new ids. Native code picks the records for `checker`."""
+    resolved, suspect_indexes = known_records.find_suspects(records, DOCUMENT, checker.map_rid is not None)
     checker.resolved += resolved
     checked = list(records)
     for index in suspect_indexes:
-        if (record := records[index]).kind == DOCUMENT:
+        record = records[index]
+        if record.kind == DOCUMENT:
             checked[index] = record._replace(body=checker.check_document(record.body, record.rid))
     return checked
 
 
 class LinkTypeAnnotator:
-    """Adds the types of links to `@fieldTypes`. Values stay unchanged.
+    """Adds the missing type codes of links to `@fieldTypes`, without changing any values.
 
-    Args (of the constructor):
+    Args:
         classes: the classes of the export.
-        info: the section `info` of the export. An export of Quiesce has all types already, so no text becomes a link.
+        info: the export's `info` section. A file written by Quiesce already has all types, so nothing is added.
     """
 
     def __init__(self, classes: Iterable[ClassDefinition], info: ExportInfo) -> None:
@@ -61,7 +63,7 @@ class LinkTypeAnnotator:
         self._has_all_types = bool(info.quiesce_json)
 
     def add_link_types(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
-        """Return the records with the types of their links. Other records are returned unchanged."""
+        """Return the records with type codes added for their links. Records without untyped links are unchanged."""
         candidate_indexes = [] if self._has_all_types else maybe_untyped_links(records, DOCUMENT)
         if not candidate_indexes:
             return records
@@ -71,13 +73,18 @@ class LinkTypeAnnotator:
         return annotated
 
     def add_record_link_types(self, record: ExportedRecord) -> ExportedRecord:
-        """Return a document with the types of its links."""
+        """Return one record with type codes added for its links."""
         fields = parse_json(record.body)
         annotated = self.add_document_link_types(fields)
         return record if annotated == fields else record._replace(body=format_json(annotated).encode("ascii"))
 
     def add_document_link_types(self, fields: JsonPairs, class_name: str = "") -> JsonPairs:
-        """Return the fields of a document, with types for its links. `class_name` is used if `@class` is missing."""
+        """Return a parsed document whose `@fieldTypes` also lists its untyped links. Recurses into embedded documents.
+
+        Links are recognized from the class's properties and from strings that look like record ids. A field gets a
+        type code (`name=x`), and a shape (`name==[x;z]`) if the items of a collection need their own types.
+        `class_name` is the class to assume if the document has no `@class`.
+        """
         if self._has_all_types:
             return fields
         values_by_name: dict[str, Any] = dict(fields)
@@ -85,27 +92,33 @@ class LinkTypeAnnotator:
         codes, shapes = parse_field_types(field_types, values_by_name)
         properties = self._properties_by_class.get(values_by_name.get("@class") or class_name, {})
         entries = list(filter(None, field_types.split(",")))
+
         for name, value in values_by_name.items():
             # Only a value without a type code, or a set (code `e`), can contain links whose type is missing.
             if name[:1] == "@" or name in shapes or codes.get(name, "e") != "e":
                 continue
             prop = properties.get(name, _UNDECLARED)
             values_by_name[name] = self._add_embedded_link_types(value, prop.linked_class)
-            # In such a name, OrientDB cannot separate the name from the type: it has `,` or `==`, or ends with `=`.
+            # `@fieldTypes` cannot list a name that contains `,` or `==`, or that ends with `=`.
             if "," in name or SHAPE_SEPARATOR in f"{name}=":
                 continue
             shape = self._infer_field_shape(value, codes.get(name, ""), prop)
-            if shape:
-                entries = [entry for entry in entries if entry != f"{name}=e"]
-                # A first letter is OrientDB's code for the field. Only a longer shape also describes nested values.
-                entries += [f"{name}={shape[0]}"] if shape[0].isalpha() else []
-                entries += [f"{name}{SHAPE_SEPARATOR}{shape}"] if len(shape) > 1 else []
+            if not shape:
+                continue
+
+            entries = [entry for entry in entries if entry != f"{name}=e"]
+            # A leading letter is the type code of the field itself. The rest of a shape describes its items.
+            if shape[0].isalpha():
+                entries.append(f"{name}={shape[0]}")
+            if len(shape) > 1:
+                entries.append(f"{name}{SHAPE_SEPARATOR}{shape}")
+
         if entries:
             values_by_name["@fieldTypes"] = ",".join(entries)
         return JsonPairs(values_by_name.items())
 
     def _add_embedded_link_types(self, value: Any, class_name: str) -> Any:
-        """Return a value in which all embedded documents have the types of their links."""
+        """Add link type codes to all documents embedded in `value`, and return the new value."""
         if isinstance(value, JsonPairs):
             if any(key == "@type" for key, _ in value):
                 return self.add_document_link_types(value, class_name)
@@ -121,29 +134,36 @@ class LinkTypeAnnotator:
             return ""
         shape = _infer_shape(value, type_code) or ""
         if self._fields_typed and property_type in ("", "ANY") and shape in ("x", "z", "n"):
-            # This exporter writes the types of links, so the value is not a link.
+            # This exporter version would have written a type code for real links, so these are plain strings.
             return ""
-        # A shape without links is equal to the existing code.
+        # If the value contains no links, its shape is just the existing type code.
         return shape if shape != type_code else ""
 
 
 def _is_link(value: Any) -> bool:
-    match = _TYPED_RID.fullmatch(value) if isinstance(value, str) and not isinstance(value, JsonNumber) else None
+    if not isinstance(value, str) or isinstance(value, JsonNumber):
+        return False
+    match = _TYPED_RID.fullmatch(value)
     return match is not None and int(match[1]) <= MAX_CLUSTER_ID and int(match[2]) <= MAX_POSITION
 
 
 def _matches_link_type(value: Any, link_type: str) -> bool:
-    """Whether a value fits a property type of links, and contains at least one link."""
+    """Return whether a value matches a link property type, such as LINKLIST, and contains at least one link."""
     if link_type == "LINK":
         return _is_link(value)
-    if not isinstance(value, list) or isinstance(value, JsonPairs) is not (link_type == "LINKMAP"):
+    # A JSON object (JsonPairs) is also a list. LINKMAP requires an object, and the other types require an array.
+    is_object = isinstance(value, JsonPairs)
+    if not isinstance(value, list) or is_object != (link_type == "LINKMAP"):
         return False
     items = [item for _, item in value] if isinstance(value, JsonPairs) else value
     return any(map(_is_link, items)) and all(item is None or _is_link(item) for item in items)
 
 
 def _infer_shape(value: Any, type_code: str = "") -> str | None:
-    """Return the shape of a value (quiesce.records.shapes), taking texts like record ids for links; None for null."""
+    """Return a value's shape (see quiesce.records.shapes), treating strings that look like record ids as links.
+
+    The link codes are `x` (LINK), `z` (LINKLIST), `n` (LINKSET) and `m` (LINKMAP). The shape of null is None.
+    """
     if value is None:
         return None
     if not isinstance(value, list):
@@ -152,8 +172,11 @@ def _infer_shape(value: Any, type_code: str = "") -> str | None:
         if any(key == "@type" for key, _ in value):
             return ""
         shapes = {key: _infer_shape(item) for key, item in value}
-        return "m" if {"x"} == set(shapes.values()) - {None} else format_map_shape(shapes)
-    items = [_infer_shape(item) for item in value]
-    if {"x"} == set(items) - {None}:
+        has_only_links = set(shapes.values()) - {None} == {"x"}
+        return "m" if has_only_links else format_map_shape(shapes)
+
+    item_shapes = [_infer_shape(item) for item in value]
+    has_only_links = set(item_shapes) - {None} == {"x"}
+    if has_only_links:
         return "n" if type_code else "z"
-    return format_list_shape(type_code, items)
+    return format_list_shape(type_code, item_shapes)

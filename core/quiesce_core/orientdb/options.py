@@ -1,7 +1,7 @@
-"""The options of imports and exports. Each is declared once, as a field of ImportOptions or ExportOptions.
+"""Import and export options. Each option is declared once, as a field of ImportOptions or ExportOptions.
 
-A declaration contains the name of the option in OrientDB's console, its flag on the command line, and the help. So the
-console, the command line and the coordinator all read the same table.
+A declaration contains the option's name in OrientDB's console, its command-line flag and its help text, so that the
+console, the command line and the coordinator all share one definition.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ _BOOLEANS = {"true": True, "false": False}
 
 
 def parse_bool(text: str) -> bool:
-    """Read `true` or `false`. Raises ValueError."""
+    """Parse `true` or `false`, ignoring case. Raises ValueError."""
     if to_lower_case(text) not in _BOOLEANS:
         raise ValueError(f"`{text}` is neither true nor false")
     return _BOOLEANS[to_lower_case(text)]
 
 
 def parse_name_list(text: str) -> frozenset[str]:
-    """Return the names in a list separated by blanks or commas. Raises ValueError if it is empty."""
+    """Parse a list of names separated by spaces or commas. Raises ValueError if the list is empty."""
     names = frozenset(re.split(r"[\s,]+", text.strip())) - {""}
     if not names:
-        raise ValueError("it names none")
+        raise ValueError("specify at least one name")
     return names
 
 
 def build_range_parser(allowed: range) -> Callable[[str], int]:
-    """Return a function that reads a number from a range. It raises ValueError."""
+    """Return a parser for the integers in `allowed`. The parser raises ValueError for anything else."""
 
     def parse_number(text: str) -> int:
         if not text.isdecimal() or int(text) not in allowed:
@@ -47,18 +47,18 @@ def build_range_parser(allowed: range) -> Callable[[str], int]:
 
 @dataclass(frozen=True, slots=True)
 class OptionSpec:
-    """How users write one field of ImportOptions or ExportOptions."""
+    """How users specify one field of ImportOptions or ExportOptions."""
 
-    # The name in OrientDB's console, without the dash. Empty: only the command line has the option.
+    # The name in OrientDB's console, without the dash. Empty if the option exists only on the command line.
     name: str
-    # The flag of the command line, without the dashes.
+    # The command-line flag, without the dashes.
     flag: str
-    # Empty: the command line does not have the flag.
+    # Empty if the option is not available on the command line.
     help: str
-    # Converts the text of a value. Raises ValueError.
+    # Parses the option's value. Raises ValueError.
     parse: Callable[[str], Any]
     metavar: str
-    # Other fields that change as well, unless the value is false.
+    # Other fields that this option also sets, unless its value is false.
     implies: Mapping[str, Any]
     # Only `--help-all` lists the flag.
     advanced: bool
@@ -70,7 +70,7 @@ _BETWEEN_WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z]
 def declare_option(
     default: Any,
     name: str,
-    help: str = "",  # noqa: A002 - as click names it
+    help: str = "",  # noqa: A002 - the name that click uses
     *,
     flag: str = "",
     parse: Callable[[str], Any] = parse_bool,
@@ -78,11 +78,20 @@ def declare_option(
     implies: Mapping[str, Any] | None = None,
     advanced: bool = False,
 ) -> Any:
-    """Declare a field that users can set. By default, the flag is derived from the name: `--preserve-rids`."""
-    flag = flag or to_lower_case(_BETWEEN_WORDS.sub("-", name))
-    return field(
-        default=default, metadata={"option": OptionSpec(name, flag, help, parse, metavar, implies or {}, advanced)}
+    """Declare a dataclass field that users can set. See `OptionSpec` for the arguments.
+
+    By default, the flag is derived from the name: `preserveRids` becomes `--preserve-rids`.
+    """
+    spec = OptionSpec(
+        name=name,
+        flag=flag or to_lower_case(_BETWEEN_WORDS.sub("-", name)),
+        help=help,
+        parse=parse,
+        metavar=metavar,
+        implies=implies or {},
+        advanced=advanced,
     )
+    return field(default=default, metadata={"option": spec})
 
 
 def declare_name_list_option(default: frozenset[str] | None, name: str, help: str, **kwargs: Any) -> Any:  # noqa: A002
@@ -114,8 +123,9 @@ def parse_options(
     Args:
         text: the text after the file name.
         options: the options to start from.
-        presets: options without a value that set several fields.
-        ineffective: options that have no effect, each with the reason. They are listed in the field `without_effect`.
+        presets: shortcuts such as `-excludeAll`, by lower-case name, with the field values that each one sets.
+        ineffective: options that are accepted but ignored, by lower-case `name` or `name=value`, with the reason.
+            Any that occur in `text` are listed in the result's `without_effect`.
 
     Raises:
         InvalidOption: an option is unknown, or its value is invalid.
@@ -130,29 +140,31 @@ def parse_options(
         match = _OPTION_TOKEN.match(text, offset)
         if not match:
             word = text[offset:].split(maxsplit=1)[0]
-            raise reasons.invalid_option(option=word, detail="it does not have the form `-name=value`")
+            raise reasons.invalid_option(option=word, detail="expected the form `-name=value`")
         offset = match.end()
-        name = match[1]
-        value = (match[2] or "").strip("\"'")
+        option_text = match[0].strip()
+        name, quoted_value = match.groups()
+        value = (quoted_value or "").strip("\"'")
         lower_name = to_lower_case(name)
+
         if lower_name in presets:
             changes |= presets[lower_name]
         elif lower_name in specs_by_name:
             field_name, spec = specs_by_name[lower_name]
+            # A missing value means true, except for a list of names.
+            if quoted_value is None and spec.parse is not parse_name_list:
+                value = "true"
             try:
-                # Only a list of names needs a value.
-                changes[field_name] = spec.parse(
-                    "true" if match[2] is None and spec.parse is not parse_name_list else value
-                )
+                changes[field_name] = spec.parse(value)
             except ValueError as error:
-                raise reasons.invalid_option(option=match[0].strip(), detail=error) from error
+                raise reasons.invalid_option(option=option_text, detail=error) from error
             if changes[field_name]:
                 changes |= spec.implies
         elif reason := ineffective.get(lower_name) or ineffective.get(f"{lower_name}={to_lower_case(value)}"):
             without_effect.append(f"-{name}: {reason}")
         else:
             names = ", ".join(f"-{spec.name}" for _, spec in specs_by_name.values())
-            raise reasons.invalid_option(option=match[0].strip(), detail=f"use one of {names}")
+            raise reasons.invalid_option(option=option_text, detail=f"use one of {names}")
     return replace(options, **changes, without_effect=tuple(without_effect))  # type: ignore[type-var]
 
 
@@ -172,62 +184,69 @@ def _parse_on_error(text: str) -> OnError:
 class ImportOptions:
     """The options of an import. The defaults import the whole file as a new database. Names are not case-sensitive.
 
-    If a caller of a coordinator must be able to set an option, `ImportSettings` in orientdb_files.proto has it too.
+    An option that can be set through a coordinator must also be added to `ImportSettings` in orientdb_files.proto.
     """
 
     merge: bool = declare_option(False, "merge", "Add the records to an existing database.")
-    # Read and check everything, and report. Write nothing.
-    dry_run: bool = declare_option(False, "dryRun", "Write nothing. Check the file, and fail as the import would.")
+    dry_run: bool = declare_option(False, "dryRun", "Check the file for errors without importing it.")
     on_error: OnError = declare_option(  # noqa: RUF009 - it declares a field
-        OnError.STOP, "ignoreFailedRecords", "What to do if a record cannot be imported (default: stop).",
-        flag="on-error", parse=_parse_on_error, metavar="stop|skip",
-    )  # fmt: skip
-    # OrientDB wrote such dates in the time zone of its database.
+        OnError.STOP,
+        "ignoreFailedRecords",
+        "What to do if a record cannot be imported (default: stop).",
+        flag="on-error",
+        parse=_parse_on_error,
+        metavar="stop|skip",
+    )
+    # OrientDB writes date strings in its database's time zone, which the file does not record.
     time_zone: str = declare_option(
         "UTC", "timeZone", "Time zone of the exported database (default: UTC).", parse=str, metavar="NAME"
     )
     # None: all classes.
     include_classes: frozenset[str] | None = declare_name_list_option(
-        None, "includeClass", "Import only records of this class. Repeatable."
+        None, "includeClass", "Import only records of this class. Can be repeated."
     )
     exclude_classes: frozenset[str] = declare_name_list_option(
-        frozenset(), "excludeClass", "Import no records of this class. Repeatable."
+        frozenset(), "excludeClass", "Skip the records of this class. Can be repeated."
     )
     include_clusters: frozenset[str] | None = declare_name_list_option(
-        None, "includeCluster", "Import only this record cluster. Repeatable."
+        None, "includeCluster", "Import only this record cluster. Can be repeated."
     )
     exclude_clusters: frozenset[str] = declare_name_list_option(
-        frozenset(), "excludeCluster", "Do not import this record cluster. Repeatable."
+        frozenset(), "excludeCluster", "Do not import this record cluster. Can be repeated."
     )
-    include_records: bool = declare_option(True, "includeRecords", "false: import only the definitions.", advanced=True)
+    include_records: bool = declare_option(
+        True, "includeRecords", "Set to false to import only the schema, without records.", advanced=True
+    )
     include_indexes: bool = declare_option(
-        True, "includeIndexDefinitions", "false: import no indexes.", flag="include-indexes", advanced=True
+        True, "includeIndexDefinitions", "Set to false to skip indexes.", flag="include-indexes", advanced=True
     )
     include_manual_indexes: bool = declare_option(
-        True, "includeManualIndexes", "false: import no manual indexes.", advanced=True
+        True, "includeManualIndexes", "Set to false to skip manual indexes.", advanced=True
     )
-    # Keep the positions of the file. False: number the records of each record cluster from 0.
     preserve_rids: bool = declare_option(
-        True, "preserveRids", "false: number the records of each record cluster from 0.", advanced=True
+        True, "preserveRids", "Set to false to renumber the records in each record cluster from 0.", advanced=True
     )
-    # Keep the cluster ids of the file if they are free.
+    # Keep the file's record cluster ids where they are free.
     preserve_cluster_ids: bool = declare_option(
-        True, "preserveClusterIDs", "false: give new ids to all record clusters.", flag="preserve-cluster-ids",
+        True,
+        "preserveClusterIDs",
+        "Set to false to assign new record cluster ids.",
+        flag="preserve-cluster-ids",
         advanced=True,
-    )  # fmt: skip
-    # Change links to records that get new ids.
+    )
     migrate_links: bool = declare_option(
-        True, "migrateLinks", "false: links keep the ids of the file, even if records get new ones.", advanced=True
+        True, "migrateLinks", "Set to false to leave links unchanged when records get new ids.", advanced=True
     )
-    # False: store the changed ids in the class `___exportImportRIDMap`.
     delete_rid_mapping: bool = declare_option(
-        True, "deleteRIDMapping", "false: list the changed ids in the class `___exportImportRIDMap`.", advanced=True
+        True,
+        "deleteRIDMapping",
+        "Set to false to save old and new ids in class `___exportImportRIDMap`.",
+        advanced=True,
     )
-    # First drop the remains of an interrupted import.
     discard_unfinished: bool = declare_option(
-        False, "discardUnfinished", "First delete what an interrupted import of this database has left."
+        False, "discardUnfinished", "First delete any data left by an interrupted import of this database."
     )
-    # Replace an existing database that has no records. It stays as it is until the import is complete.
+    # Replace an existing database that has no records. It is left untouched until the import is complete.
     replace_empty: bool = False
     # Options in OrientDB's syntax that were given but have no effect in Quiesce, each with the reason.
     without_effect: tuple[str, ...] = field(default=(), compare=False)
@@ -235,15 +254,15 @@ class ImportOptions:
 
 _WITHOUT_EFFECT: Final = {
     "rebuildindexes": "indexes are always up to date",
-    "includeinfo": "the section `info` is always kept",
+    "includeinfo": "the `info` section is always kept",
     "includeclusterdefinitions": "record clusters are created if records or classes need them",
-    "includeschema": "the classes of the records are always created",
-    "includesecurity": 'users and roles are records; leave them out with -excludeClass="OUser ORole"',
-    "uselinefeedforrecords": "any white space is read",
-    "backwardcompatmode": "all versions of the format are read",
-    "compressionlevel": "gzip of any level is read",
-    "compressionbuffer": "gzip of any level is read",
-    "format=orientdb": "it is the only format",
+    "includeschema": "the records' classes are always created",
+    "includesecurity": 'users and roles are ordinary records; skip them with -excludeClass="OUser ORole"',
+    "uselinefeedforrecords": "any whitespace between records is accepted",
+    "backwardcompatmode": "all format versions are supported",
+    "compressionlevel": "compression is detected automatically",
+    "compressionbuffer": "compression is detected automatically",
+    "format=orientdb": "this is the only supported format",
 }
 
 
@@ -268,9 +287,9 @@ class EngineVersion:
     release: str
     exporter_version: int
     storage_config_version: int
-    # Further record clusters that have a fixed id, because a new database of this version has them.
+    # (name, id) of the record clusters that every new database of this version has, besides BUILTIN_CLUSTER_IDS.
     fixed_clusters: tuple[tuple[str, int], ...] = ()
-    # Index algorithms that this version does not have, each with the one to write in the file.
+    # (algorithm, replacement) for each index algorithm that this version does not support.
     algorithms: tuple[tuple[str, str], ...] = ()
 
 
@@ -308,7 +327,7 @@ _IMPLIES_RECORDS: Final = {"records": True}
 
 @dataclass(frozen=True, slots=True)
 class ExportOptions:
-    """The content and the form of an export. Names are not case-sensitive."""
+    """The content and format of an export. Class and record cluster names are case-insensitive."""
 
     # The sections of the file. The command line sets them with `--only` and `--without`.
     info: bool = declare_option(True, "includeInfo")
@@ -320,33 +339,41 @@ class ExportOptions:
     manual_indexes: bool = declare_option(True, "includeManualIndexes")
     # None: all classes. As in OrientDB, an include filter turns on the export of records.
     include_classes: frozenset[str] | None = declare_name_list_option(
-        None, "includeClass", "Export only records of this class. Repeatable.", implies=_IMPLIES_RECORDS
+        None, "includeClass", "Export only records of this class. Can be repeated.", implies=_IMPLIES_RECORDS
     )
     exclude_classes: frozenset[str] = declare_name_list_option(
-        frozenset(), "excludeClass", "Export no records of this class. Repeatable."
+        frozenset(), "excludeClass", "Skip the records of this class. Can be repeated."
     )
     include_clusters: frozenset[str] | None = declare_name_list_option(
-        None, "includeCluster", "Export only this record cluster. Repeatable.", implies=_IMPLIES_RECORDS
+        None, "includeCluster", "Export only this record cluster. Can be repeated.", implies=_IMPLIES_RECORDS
     )
     exclude_clusters: frozenset[str] = declare_name_list_option(
-        frozenset(), "excludeCluster", "Do not export this record cluster. Repeatable."
+        frozenset(), "excludeCluster", "Do not export this record cluster. Can be repeated."
     )
     # Users, roles and policies. None: export them if the database has them. False: leave them out. True: also create
     # the role `admin` if the database has no roles.
     security: bool | None = declare_option(
-        None, "includeSecurity", "Include users and roles (default: if the database has them).", flag="security"
+        None, "includeSecurity", "Include users and roles (included by default, if there are any).", flag="security"
     )
     # Creates the user `admin` with this password, if `security` is True and the database has no roles.
     admin_password: str | None = field(default=None, repr=False)
     engine: EngineVersion = declare_option(  # noqa: RUF009 - it declares a field
-        DEFAULT_ENGINE, "", "Version that will import the file: 2.2, 3.0, 3.1 or 3.2 (default).",
-        flag="orientdb-version", parse=parse_engine_version, metavar="VERSION",
-    )  # fmt: skip
-    # Compression level of gzip, 0 to 9.
+        DEFAULT_ENGINE,
+        "",
+        "Target OrientDB version: 2.2, 3.0, 3.1 or 3.2 (default).",
+        flag="orientdb-version",
+        parse=parse_engine_version,
+        metavar="VERSION",
+    )
     level: int = declare_option(
-        DEFAULT_LEVEL, "compressionLevel", "Compression level (default: 1, the fastest).",
-        flag="level", parse=build_range_parser(_LEVELS), metavar="0-9", advanced=True,
-    )  # fmt: skip
+        DEFAULT_LEVEL,
+        "compressionLevel",
+        "Compression level (default: 1, the fastest).",
+        flag="level",
+        parse=build_range_parser(_LEVELS),
+        metavar="0-9",
+        advanced=True,
+    )
     # The size of the write buffer.
     buffer_bytes: int = declare_option(
         DEFAULT_BUFFER_BYTES, "compressionBuffer", parse=build_range_parser(_BUFFER_BYTES)
@@ -392,11 +419,13 @@ def is_class_selected(name: str, options: ExportOptions | ImportOptions) -> bool
 
 
 def is_cluster_selected(cluster_id: int, schema: Schema, options: ExportOptions | ImportOptions) -> bool:
-    """Return whether the filters select the records of a record cluster. They must select its class, too."""
+    """Return whether the filters select both a record cluster and the class that owns it."""
     if not _passes_filters(schema.clusters[cluster_id].name, options.include_clusters, options.exclude_clusters):
         return False
     owner = schema.owners.get(cluster_id)
-    return options.include_classes is None if owner is None else is_class_selected(owner.name, options)
+    if owner is None:
+        return options.include_classes is None
+    return is_class_selected(owner.name, options)
 
 
 def _passes_filters(name: str, included: frozenset[str] | None, excluded: frozenset[str]) -> bool:

@@ -1,8 +1,9 @@
-"""Read an export as a stream of sections and records. Memory is bounded by the largest of them.
+"""Streams the sections and records of an export. Memory use is bounded by the largest section or record.
 
-An export of OrientDB as a whole is not JSON: it has double commas and record ids without quotes. The values in it are
-JSON. Rust code cuts out records in the form that engines write. For all other values, the C scanner of the standard
-library finds the end. It works on a Latin-1 view of the bytes, in which each character is one byte.
+An OrientDB export is not valid JSON as a whole, because it can contain double commas and unquoted record ids. The
+individual values are valid JSON, so this module splits the file into values. Rust code extracts the records that are
+in OrientDB's usual form. For any other value, the standard library's C scanner finds where it ends. The scanner works
+on a Latin-1 view of the bytes, so that character offsets equal byte offsets.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from quiesce_core.orientdb.record_text import (
 CHUNK_BYTES = 1 << 20
 GZIP_MAGIC = b"\x1f\x8b"
 _BOM = b"\xef\xbb\xbf"
-# Gets the byte offset of a value that is not a record, its id or "", and the error.
+# Called for a malformed record with its byte offset, its id ("" if unreadable) and the error.
 MalformedHandler = Callable[[int, str, RecordParseError], None]
 
 
@@ -50,7 +51,7 @@ class ByteSource:
     def __init__(self, path: Path, *, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.path = path
         self.consumed_bytes = 0
-        # The length of the byte order mark before the first chunk, which is left out.
+        # The length of the byte order mark that was stripped from the first chunk, if any.
         self.bom_bytes = 0
         self._chunk_bytes = chunk_bytes
         self._pending = b""
@@ -77,7 +78,7 @@ class ByteSource:
         return not self._truncated
 
     def read_chunk(self) -> bytes:
-        """Return the next bytes, or b"" at the end of the file. `complete` then tells whether the file is complete."""
+        """Return the next chunk, or b"" at the end of the file. Then check `complete` to detect truncation."""
         if self._started:
             return self._read_uncompressed()
         self._started = True
@@ -113,7 +114,7 @@ class ByteSource:
             try:
                 data = gzip.decompress(compressed, self._chunk_bytes)
             except igzip_lib.IsalError as error:  # type: ignore[misc]  # a class, although its stub says otherwise
-                raise DamagedStream(f"its gzip compression is damaged ({error})") from error
+                raise DamagedStream(f"the gzip data is damaged ({error})") from error
             if data:
                 return data
         return b""
@@ -122,7 +123,7 @@ class ByteSource:
         """Start the next member. Gzip files may be concatenated, and zeros after the last member are padding."""
         unused_data = unused_data.lstrip(b"\0") or self._read_file_chunk().lstrip(b"\0")
         if unused_data and not unused_data.startswith(GZIP_MAGIC[: len(unused_data)]):
-            raise DamagedStream("something follows its gzip compression")
+            raise DamagedStream("unexpected data after the end of the gzip stream")
         self._ended = not unused_data
         self._pending = unused_data
         self._gzip = _create_gzip_decompressor()
@@ -133,9 +134,9 @@ def _create_gzip_decompressor() -> igzip_lib.IgzipDecompressor:
     return igzip_lib.IgzipDecompressor(flag=igzip_lib.DECOMP_GZIP)
 
 
-# The same as ExportedRecord._make, but in C.
+# Equivalent to ExportedRecord._make, but runs entirely in C.
 _make_record = functools.partial(tuple.__new__, ExportedRecord)
-# The longest accepted value: more than a record of the maximum size with every character escaped.
+# The size limit for one JSON value. It is enough for the largest record with every character escaped.
 MAX_VALUE_BYTES = 64 << 20
 
 _SPACE = re.compile(r"[ \t\r\n]*")
@@ -149,7 +150,7 @@ _PARTIAL_TOKEN = re.compile(
 )
 
 
-# The start of a record as engines write it. Used to find the id of a record with an error.
+# The start of a record as OrientDB writes it. Used to find the id of a malformed record.
 _RECORD_START = re.compile(
     rb'[ \t\r\n,]*\{(?:\s*"@[A-Za-z]{1,20}"\s*:\s*(?:"[^"\\]{0,100}"|[0-9]{1,20})\s*,){0,4}?'
     rb'\s*"@rid"\s*:\s*"(#\d{1,5}:\d{1,19})"'
@@ -161,26 +162,35 @@ def _ignore_number(_: str) -> None:
 
 
 class ExportScanner:
-    """A cursor in the text of an export.
+    """A buffered cursor over the uncompressed text of an export.
 
-    `section` is the name of the current section, for errors. `offset` is the position of the cursor in the unpacked
-    text.
+    The caller keeps `section` set to the name of the current section, which appears in error messages.
     """
 
     def __init__(
         self, source: ByteSource, *, value_bytes: int = MAX_VALUE_BYTES, new_ids: TemporaryRidAllocator | None = None
     ) -> None:
+        """Start at the beginning of `source`, with an empty buffer.
+
+        `value_bytes` limits the size of one JSON value. `new_ids` assigns ids to records that have no `@rid`.
+        """
+        # The current section of the export, for error messages.
         self.section = "(start)"
         self._new_ids = new_ids
+        # The number of extra JSON keys dropped from blobs, which store only their value.
         self.lost_blob_keys = 0
         self._source = source
         self._value_bytes = value_bytes
+
+        # The buffered part of the file.
         self._data = b""
+        # `_data` decoded as Latin-1, so that `_cursor` indexes both.
         self._text = ""
         self._cursor = 0
+        # The offset of `_data` in the uncompressed file.
         self._buffer_offset = 0
         self._started = False
-        # Returns a value and its end. Raises StopIteration with a position if there is no value.
+        # Returns a value and its end offset. Raises StopIteration with an offset if no value starts there.
         self._scan: Callable[[str, int], tuple[object, int]] = json.JSONDecoder(
             # Numbers are only skipped. Converting them could lose digits or overflow.
             parse_float=_ignore_number,
@@ -190,7 +200,7 @@ class ExportScanner:
 
     @property
     def offset(self) -> int:
-        """The position of the cursor in bytes, from the start of the unpacked file."""
+        """The cursor's byte offset in the uncompressed file."""
         return self._buffer_offset + self._cursor
 
     def raise_malformed(self, detail: object, offset: int | None = None) -> NoReturn:
@@ -219,7 +229,10 @@ class ExportScanner:
         return match[1].decode() if match else ""
 
     def _refill_buffer(self, min_bytes: int = 1) -> bool:
-        """Read more of the file, and drop the text before the cursor. Return False at the end of the file."""
+        """Append at least `min_bytes` to the buffer, or the rest of the file, and drop the text before the cursor.
+
+        Return False, leaving the buffer unchanged, if there is nothing left to read.
+        """
         parts = [self._data[self._cursor :]]
         bytes_read = 0
         while bytes_read < min_bytes:
@@ -233,8 +246,13 @@ class ExportScanner:
             bytes_read += len(chunk)
         if not bytes_read:
             return False
-        self._buffer_offset = self._buffer_offset + self._cursor if self._started else self._source.bom_bytes
-        self._started = True
+
+        if self._started:
+            self._buffer_offset += self._cursor
+        else:
+            # File offsets include the byte order mark, which the source stripped.
+            self._buffer_offset = self._source.bom_bytes
+            self._started = True
         self._data = b"".join(parts)
         self._text = self._data.decode("latin-1")
         self._cursor = 0
@@ -244,7 +262,7 @@ class ExportScanner:
         self.lost_blob_keys += count
 
     def peek(self, *, skip_commas: bool = False) -> str:
-        """Skip white space (and commas). Return the next character without consuming it, or "" at the end."""
+        """Skip whitespace, and optionally commas. Return the next character without consuming it, or "" at the end."""
         skip_pattern = _SPACE_OR_COMMAS if skip_commas else _SPACE
         while True:
             match = skip_pattern.match(self._text, self._cursor)
@@ -260,7 +278,7 @@ class ExportScanner:
         if not actual:
             self.raise_truncated()
         if actual != expected:
-            self.raise_malformed(f"{description} expected, {actual!r} found")
+            self.raise_malformed(f"expected {description} but found {actual!r}")
         self._cursor += 1
 
     def skip_character(self) -> None:
@@ -268,10 +286,10 @@ class ExportScanner:
         self._cursor += 1
 
     def read_json_value(self) -> tuple[int, bytes]:
-        """Consume one JSON value. Return its position and its text.
+        """Consume one JSON value, reading more of the file as needed. Return its byte offset and its raw text.
 
-        Braces, strings and numbers are complete, but the encoding is not checked. Raises MalformedExport,
-        TruncatedExport, and FileUnusable if the value is too large.
+        The syntax is checked, but the encoding is not. Raises MalformedExport or TruncatedExport, or FileUnusable if
+        the value is too large.
         """
         if not self.peek():
             self.raise_truncated()
@@ -287,15 +305,20 @@ class ExportScanner:
                 continue
             except RecursionError:
                 self.raise_malformed("a value is nested too deeply")
-            # A number may continue after the end of the buffer. At the end of the buffer, the scanner reads `-0.` as
-            # `-0` and `1e+` as `1`.
-            if self._text[end - 1] not in '"}]' and _PARTIAL_NUMBER.match(self._text, end) and self._refill_buffer():
+
+            # A number may be cut off by the end of the buffer, where the scanner reads `-0.` as `-0` and `1e+` as `1`.
+            # In that case, read more and scan it again.
+            may_be_number = self._text[end - 1] not in '"}]'
+            if may_be_number and _PARTIAL_NUMBER.match(self._text, end) and self._refill_buffer():
                 continue
             self._cursor = end
             return self._buffer_offset + start, self._data[start:end]
 
     def _read_more_or_raise(self, error: json.JSONDecodeError) -> None:
-        """Read more if the value may just be incomplete, otherwise raise. The buffer doubles, for linear cost."""
+        """Handle a JSON error: read more if the value may only be cut off by the end of the buffer, otherwise raise.
+
+        Each call doubles the buffered part of the value, so rescanning a large value takes linear time in total.
+        """
         unterminated = error.msg.startswith("Unterminated string")
         if not unterminated and error.pos < len(self._text) - _MAX_PARTIAL_TOKEN_CHARS:
             self._raise_syntax_error(error)
@@ -303,7 +326,7 @@ class ExportScanner:
         if buffered_bytes > self._value_bytes:
             raise FileUnusable(
                 file=self._source.path,
-                detail=f"one value in section {self.section}, at byte {self.offset}, is larger than "
+                detail=f"the value at byte {self.offset} in section {self.section} is larger than "
                 f"{self._value_bytes} bytes",
             )
         if not self._refill_buffer(buffered_bytes):
@@ -317,48 +340,48 @@ class ExportScanner:
     def read_record_batches(
         self, batch_size: int, on_malformed: MalformedHandler | None = None
     ) -> Iterator[list[ExportedRecord]]:
-        """Consume the records of an array up to its end, from after its opening bracket.
+        """Yield the records of the `records` array in lists of at most `batch_size`, and consume its closing bracket.
 
-        Yields lists of at most `batch_size` records.
-
-        Records are separated by one or more commas. Raises the errors of `read_json_value`, and MalformedExport for a
-        value that is not a record. If `on_malformed` is given, it is called for such a value instead, with byte offset,
-        id or "", and error.
+        The cursor must be just after the opening bracket. Records are separated by one or more commas. A JSON object
+        that is not a valid record is passed to `on_malformed` if that is set, and otherwise raises MalformedExport.
+        Also raises the errors of `read_json_value`.
         """
-        separated = True
+        # True at the start of the array and after a comma, which is where a record may begin.
+        after_separator = True
         while True:
-            # The fast way, for nearly all records. It stops before a record that is unusual, damaged, or incomplete in
-            # the buffer.
-            rows, self._cursor, separated = cut_records(
-                self._data, self._cursor, self._buffer_offset, separated, batch_size, DOCUMENT
+            # The fast path in Rust handles nearly all records. It stops before a record that is unusual, damaged, or
+            # only partly buffered.
+            rows, self._cursor, after_separator = cut_records(
+                self._data, self._cursor, self._buffer_offset, after_separator, batch_size, DOCUMENT
             )
             if rows:
                 yield list(map(_make_record, rows))
                 continue
-            # The cursor is before such a record, before the end of the array, or at the end of the buffer.
+
+            # The slow path: the cursor is at such a record, at the end of the array, or at the end of the buffer.
             while (character := self.peek()) == ",":
                 self._cursor += 1
-                separated = True
+                after_separator = True
             if not character:
                 self.raise_truncated()
             if character == "]":
                 self._cursor += 1
                 return
             if character != "{":
-                self.raise_malformed(f"a record expected, {character!r} found")
-            if not separated:
-                self.raise_malformed("a comma or the end of the records expected")
-            separated = False
+                self.raise_malformed(f"expected a record but found {character!r}")
+            if not after_separator:
+                self.raise_malformed("expected a comma or the end of the record list")
+            after_separator = False
             if record := self._parse_next_record(on_malformed):
                 yield [record]
 
     def _parse_next_record(self, on_malformed: MalformedHandler | None) -> ExportedRecord | None:
-        """Consume one record in the slow way. Return None if it was passed to `on_malformed`."""
+        """Consume one record on the slow path. Return None if it was passed to `on_malformed`."""
         offset, text = self.read_json_value()
         try:
             return parse_record(text, offset, self._new_ids, self._count_lost_blob_keys)
         except RecordParseError as error:
-            # The report takes its place and the record id from the cursor, so go back to the start of the record.
+            # Rewind to the start of the record, because the error takes its offset and record id from the cursor.
             record_end = self._cursor
             self._cursor = offset - self._buffer_offset
             if on_malformed is None:
@@ -385,21 +408,21 @@ _SECTION_NAME = re.compile(rb'"([^"\\]{0,200})"')
 
 @dataclass(frozen=True, slots=True)
 class ExportSection:
-    """A top-level section other than `read_record_batches`, as text."""
+    """The raw text of a top-level section other than `records`."""
 
     name: str
     text: bytes
-    # The byte offset of its value in the unpacked file.
+    # The byte offset of the section's value in the uncompressed file.
     offset: int
 
 
 class ExportReader:
-    """Iterates over an export in the order of the file. Each item is a Section or a list of records.
+    """Iterates over an export in file order. Each item is an `ExportSection` or a list of records.
 
-    It reads gzip and plain text, with any white space and any order of sections and keys. Memory is bounded by the
-    largest record and section.
+    The file may be gzip or plain text, with any whitespace and any order of sections and keys. Memory use is bounded
+    by the largest record or section.
 
-    Raises MalformedExport, TruncatedExport and FileUnusable. After an error, the items before it are incomplete data.
+    Raises MalformedExport, TruncatedExport and FileUnusable, possibly after it has yielded part of the file.
     """
 
     def __init__(
@@ -415,7 +438,7 @@ class ExportReader:
         self._source = ByteSource(path, chunk_bytes=chunk_bytes)
         self._scanner = ExportScanner(self._source, value_bytes=value_bytes, new_ids=new_ids)
         self._batch_records = batch_records
-        # Called with the byte offset, the id (if readable) and the fault of a bad record. The reader then continues.
+        # If set, malformed records are reported here and skipped.
         self._on_malformed = on_malformed
 
     def __enter__(self) -> Self:
@@ -426,18 +449,20 @@ class ExportReader:
 
     @property
     def lost_blob_keys(self) -> int:
-        """The number of keys that were left out of blobs so far."""
+        """The number of extra keys that have been dropped from blob records so far."""
         return self._scanner.lost_blob_keys
 
     @property
     def progress(self) -> float:
-        """The part of the file that has been read, 0 to 1."""
+        """The fraction of the file read so far, from 0 to 1."""
         return self._source.consumed_bytes / max(self._source.file_bytes, 1)
 
     def __iter__(self) -> Iterator[ExportSection | list[ExportedRecord]]:
+        """Parse the file's top-level JSON object, yielding `records` in batches and every other section whole."""
         scanner = self._scanner
         self._check_file_start()
         scanner.expect_character("{", "an object")
+
         section_names: set[str] = set()
         while True:
             character = scanner.peek(skip_commas=bool(section_names))
@@ -445,7 +470,7 @@ class ExportReader:
                 break
             name = self._read_section_name()
             if name in section_names:
-                scanner.raise_malformed(f"section {name} is there twice")
+                scanner.raise_malformed(f"section {name} appears twice")
             section_names.add(name)
             scanner.section = name
             scanner.expect_character(":", "a colon")
@@ -456,31 +481,33 @@ class ExportReader:
                 yield self._read_section(name)
             scanner.section = f"(after {name})"
             if scanner.peek() not in {",", "}", ""}:
-                scanner.raise_malformed("a comma or the end expected")
+                scanner.raise_malformed("expected a comma or the end of the export")
+
         scanner.skip_character()
         scanner.section = "(end)"
         if scanner.peek():
-            scanner.raise_malformed("something follows the end of the export")
+            scanner.raise_malformed("unexpected data after the end of the export")
         if not self._source.complete:
             scanner.raise_truncated()
 
     def _check_file_start(self) -> None:
         scanner = self._scanner
         start = scanner.peek()
+        # OrientDB's BACKUP DATABASE writes a ZIP file, which starts with "PK".
         if start == "P":
             raise reasons.orient_db_backup_file(file=self._source.path)
         if start and start != "{":
-            scanner.raise_malformed(f"an export begins with a brace, not with {start!r}")
+            scanner.raise_malformed(f"expected an opening brace but found {start!r}")
 
     def _read_section_name(self) -> str:
         scanner = self._scanner
         character = scanner.peek()
         if character and character != '"':
-            scanner.raise_malformed(f"the name of a section expected, {character!r} found")
+            scanner.raise_malformed(f"expected a section name but found {character!r}")
         offset, text = scanner.read_json_value()
         match = _SECTION_NAME.fullmatch(text)
         if not match:
-            scanner.raise_malformed("the name of a section is not plain", offset)
+            scanner.raise_malformed("a section name is too long or contains an escape sequence", offset)
         return self._decode_utf8(match[1], offset + 1)
 
     def _read_section(self, name: str) -> ExportSection:
@@ -488,7 +515,7 @@ class ExportReader:
         offset, text = self._scanner.read_until("]") if name == "brokenRids" else self._scanner.read_json_value()
         self._decode_utf8(text, offset)
         if name != "brokenRids" and has_lone_surrogate(text):
-            self._scanner.raise_malformed("half of a surrogate pair, which is no character", offset)
+            self._scanner.raise_malformed("a string contains an unpaired surrogate, which is not valid Unicode", offset)
         return ExportSection(name, text, offset)
 
     def _decode_utf8(self, text: bytes, offset: int) -> str:

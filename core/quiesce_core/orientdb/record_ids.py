@@ -1,4 +1,4 @@
-"""The ids of all records of an export in little memory, and their new ids if an import does not keep them."""
+"""A compact set of all record ids in an export, and the mapping to new ids for imports that renumber records."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from quiesce.unicode import to_lower_case
 
 Rid = tuple[int, int]
 
-# Record clusters from this id on contain the records that have no id in the file. No link can name such an id.
+# Records without an id in the file get provisional record cluster ids starting here. No link can refer to them.
 FIRST_NEW_CLUSTER = 1 << 30
 
 
 def format_rid(rid: Sequence[Any]) -> str:
-    """Return a record id as text. A record that has no id in the file is `#-1:-1`, as OrientDB shows a new record."""
+    """Format a record id. A record without an id in the file is shown as `#-1:-1`, like a new record in OrientDB."""
     return f"#{rid[0]}:{rid[1]}" if rid[0] < FIRST_NEW_CLUSTER else "#-1:-1"
 
 
 class TemporaryRidAllocator:
-    """Gives temporary ids to the records of a file that have none. Each pass over the file gives the same ids."""
+    """Assigns temporary ids to records that have no id in the file. Every pass over the file assigns the same ids."""
 
     def __init__(self) -> None:
-        # The classes of these records. Their record clusters have the ids from FIRST_NEW_CLUSTER on.
+        # The classes of these records. The class at index N uses record cluster FIRST_NEW_CLUSTER + N.
         self.classes: list[str] = []
-        # By class in lower case: the id of its record cluster, and the next position.
+        # The next record id to assign, by lower-case class name.
         self._next_rids: dict[str, Rid] = {}
 
     def allocate_rid(self, class_name: str) -> Rid:
@@ -44,28 +44,31 @@ class TemporaryRidAllocator:
 
 
 class DuplicateRecord(ValueError):
-    """A record id occurs twice: `#cluster:position`."""
+    """A record id occurs twice. The message is just the id, `#cluster:position`."""
 
 
 class RidSet:
-    """Stores record ids as runs of consecutive positions: 24 bytes for each run. Exports have long runs.
+    """A set of record ids, stored as runs of consecutive positions. A run takes 24 bytes, and exports have long runs.
 
-    First add all ids, then call `close`. The other methods work only after that.
+    Add all ids and then call `close` before using any other method.
     """
 
     def __init__(self) -> None:
+        # The first position and the exclusive end position of each run, by record cluster id.
         self._starts: dict[int, array[int]] = {}
         self._ends: dict[int, array[int]] = {}
-        # For each run, the number of ids of its record cluster in the runs before it.
+        # For each run, the number of ids in the earlier runs of the same record cluster.
         self._run_ranks: dict[int, array[int]] = {}
+        # The run that `add` is currently extending. A record cluster of -1 means that there is none.
         self._cluster = -1
         self._run_start = 0
         self._next_position = 0
 
     def add(self, records: Iterable[tuple[int, int, *tuple[Any, ...]]]) -> None:
-        """Add ids, given as ids or as records, which start with their id. Duplicates may be found only in `close`.
+        """Add the ids of records, or of any tuples that start with (record cluster, position).
 
-        Raises DuplicateRecord.
+        An id that directly follows the previous one extends the current run, and any other id starts a new run.
+        Raises DuplicateRecord if an id repeats immediately. Other duplicates are detected by `close`.
         """
         cluster = self._cluster
         next_position = self._next_position
@@ -74,6 +77,7 @@ class RidSet:
             if position == next_position and record[0] == cluster:
                 next_position += 1
                 continue
+
             self._next_position = next_position
             self._end_run()
             if record[0] == cluster and position == next_position - 1:
@@ -89,16 +93,16 @@ class RidSet:
             self._ends.setdefault(self._cluster, array("Q")).append(self._next_position)
 
     def close(self) -> None:
-        """Finish the set, so that it can be read. Raises DuplicateRecord."""
+        """Sort the runs so that the set can be queried. Raises DuplicateRecord if two runs overlap."""
         self._end_run()
         self._cluster = -1
         for cluster in self._starts:
             self._sort_runs(cluster)
-            starts = iter(self._starts[cluster])
-            next(starts)
-            for end, start in zip(self._ends[cluster], starts, strict=False):
-                if start < end:
-                    raise DuplicateRecord(f"#{cluster}:{start}")
+            next_starts = iter(self._starts[cluster])
+            next(next_starts)
+            for end, next_start in zip(self._ends[cluster], next_starts, strict=False):
+                if next_start < end:
+                    raise DuplicateRecord(f"#{cluster}:{next_start}")
             lengths = (end - start for start, end in zip(self._starts[cluster], self._ends[cluster], strict=True))
             self._run_ranks[cluster] = array("Q", accumulate(lengths, initial=0))
 
@@ -118,7 +122,7 @@ class RidSet:
         return run >= 0 and rid[1] < self._ends[rid[0]][run]
 
     def get_position_runs(self, clusters: Iterable[int]) -> dict[int, tuple[array[int], array[int]]]:
-        """Return the starts and ends of the runs of record clusters, in ascending order."""
+        """Return the sorted start positions and end positions of the runs in each given record cluster."""
         return {
             cluster: (self._starts[cluster], self._ends[cluster]) for cluster in clusters if cluster in self._starts
         }
@@ -147,12 +151,12 @@ class RidSet:
 
 @dataclass(frozen=True, slots=True)
 class RidMap:
-    """Maps record ids of a file to ids in the database. They are computed, which needs no memory for each record.
+    """Maps the record ids in a file to ids in the database. New ids are computed on demand, not stored per record.
 
-    Args (of the constructor):
-        rids: the ids of the file.
-        clusters: old cluster id to new one, including record clusters that only dangling links name.
-        dense: number the positions of each record cluster from 0, in their order. False: keep them.
+    Attributes:
+        rids: all record ids in the file.
+        clusters: {old id: new id} of the record clusters, including any that occur only in dangling links.
+        dense: renumber the positions in each record cluster from 0, preserving their order, instead of keeping them.
     """
 
     rids: RidSet
@@ -169,21 +173,19 @@ class RidMap:
         return self.clusters.get(old_id, old_id)
 
     def __getitem__(self, rid: Rid) -> Rid:
-        """Return the new id of a record. A missing record gets an id that no record has.
+        """Return the new id of a record. The target of a dangling link is mapped to an id that no record uses.
 
-        If `dense` is set, a missing record gets a position after all records. Otherwise it keeps its position, which
-        the import reserves.
+        With `dense`, such a target gets a position beyond the last record. Otherwise it keeps its position, which the
+        import reserves.
         """
         cluster, position = rid
         if cluster < 0 or position < 0:
             return rid
         if self.dense:
-            exists = rid in self.rids
-            position = (
-                self.rids.get_rank_in_cluster(rid)
-                if exists
-                else min(self.rids.get_end_position(cluster) + position, MAX_POSITION)
-            )
+            if rid in self.rids:
+                position = self.rids.get_rank_in_cluster(rid)
+            else:
+                position = min(self.rids.get_end_position(cluster) + position, MAX_POSITION)
         return self.clusters.get(cluster, cluster), position
 
     def iter_changed_rids(self) -> Iterator[tuple[Rid, Rid]]:

@@ -1,4 +1,4 @@
-"""Parse the text of one record in an export, whatever its form. Slow; most records use core/native/src/export."""
+"""The general parser for one record of an export. Most records take the faster path in core/native/src/export."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _CLASS = re.compile(rb'\{"@class":("(?:[^"\\]|\\.)*+")')
 class ExportedRecord(NamedTuple):
     """A record of an export.
 
-    `body` has the format of docs/formats/record.md. For a blob or an old flat record of OrientDB, it is the content.
+    For a document, `body` is in the format of docs/formats/record.md. For a blob or flat record, it is the content.
     """
 
     cluster: int
@@ -45,9 +45,9 @@ class ExportedRecord(NamedTuple):
     version: int
     kind: RecordKind.ValueType
     body: bytes
-    # The byte offset of the record in the unpacked file.
+    # The byte offset of the record in the uncompressed file.
     offset: int
-    # OrientDB's ORecordFlat: a string without fields. An export writes it in the same form again.
+    # Whether this is OrientDB's legacy ORecordFlat, a string without fields. It is exported in that form again.
     flat: bool = False
 
     @property
@@ -57,24 +57,24 @@ class ExportedRecord(NamedTuple):
 
     @property
     def class_name(self) -> str:
-        """The `@class` of a record that was read from a file, where it is the first key; "" if it has none."""
+        """The record's `@class`, or "" if it has none. The reader always makes it the first key of the body."""
         match = _CLASS.match(self.body) if self.kind == DOCUMENT else None
         return msgspec.json.decode(match[1], type=str) if match else ""
 
 
 class RecordParseError(ValueError):
-    """The text is JSON, or almost, but not a record. The message says why."""
+    """The text is not a valid record. The message gives the reason."""
 
 
 class _AnyJsonObject(msgspec.Struct):
-    """The target type of a decoder that checks JSON and builds nothing."""
+    """An empty target type, so that decoding validates a JSON object without building its values."""
 
 
 _validate_json = msgspec.json.Decoder(_AnyJsonObject).decode
 
 
 def has_lone_surrogate(text: bytes) -> bool:
-    """Whether a string in JSON text contains half of a surrogate pair, which is not a character."""
+    """Return whether any string in the JSON contains an unpaired surrogate, which is not valid Unicode."""
     if not _SURROGATE.search(text):
         return False
     try:
@@ -86,7 +86,7 @@ def has_lone_surrogate(text: bytes) -> bool:
 
 
 def _find_json_error(body: bytes) -> Exception | None:
-    """Return the error that shows that a body is not JSON in UTF-8, or None."""
+    """Return the decoding error if a body is not valid UTF-8 JSON, otherwise None."""
     try:
         _validate_json(body)
         if not body.isascii():
@@ -102,13 +102,16 @@ def parse_record(
     new_ids: TemporaryRidAllocator | None = None,
     on_lost_keys: Callable[[int], None] = lambda _: None,
 ) -> ExportedRecord:
-    """Parse the text of one record completely, and write its body again in the stored format.
+    """Parse and validate one record of an export, and convert its body to the stored format.
 
-    `text` must be exactly one JSON object. `new_ids` gives ids to records that have none. Without it, they are refused.
-    `on_lost_keys` gets the number of keys that are left out of a blob, which has nothing but its value.
+    Args:
+        text: exactly one JSON object.
+        offset: the record's byte offset in the file, which is kept for error messages.
+        new_ids: assigns an id if the record has no `@rid`. Without it, such a record is rejected.
+        on_lost_keys: called with the number of extra keys dropped from a blob, which stores only its value.
 
     Raises:
-        RecordParseError: the text is not a record.
+        RecordParseError: the text is not a valid record.
     """
     try:
         fields = parse_json(text)
@@ -117,14 +120,20 @@ def parse_record(
     if not isinstance(fields, JsonPairs):
         raise RecordParseError("a record must be an object")
     values_by_name: dict[str, Any] = dict(fields)
+
+    # A missing id is allocated last, so that an invalid record does not use one up.
     allocator = new_ids if "@rid" not in values_by_name else None
     cluster, position = (-1, -1) if allocator else _parse_rid(values_by_name.get("@rid"))
     version = _parse_version(values_by_name.get("@version", JsonNumber("1")))
     if has_lone_surrogate(text):
-        raise RecordParseError(f"record #{cluster}:{position}: half of a surrogate pair, which is no character")
+        raise RecordParseError(
+            f"record #{cluster}:{position} contains an unpaired surrogate, which is not valid Unicode"
+        )
     if cluster > MAX_CLUSTER_ID or position > MAX_POSITION or not 0 <= version <= MAX_VERSION:
         _raise_out_of_range(cluster, position, version)
+
     match values_by_name.get("@type", "d"):
+        # A document, vertex or edge.
         case "d" | "v" | "e":
             try:
                 body = _build_document_body(fields, values_by_name)
@@ -136,6 +145,7 @@ def parse_record(
             if allocator:
                 cluster, position = allocator.allocate_rid(values_by_name.get("@class") or "")
             return ExportedRecord(cluster, position, version, DOCUMENT, unmask_unsafe_byte_fields(body), offset)
+        # A blob, or a legacy flat (text) record.
         case "b" | "f" as kind:
             on_lost_keys(len(values_by_name.keys() - _BLOB_KEYS))
             value = values_by_name.get("value")
@@ -144,7 +154,7 @@ def parse_record(
                 cluster, position = allocator.allocate_rid("")
             return ExportedRecord(cluster, position, version, _BLOB, blob, offset, flat=kind == "f")
         case unknown_type:
-            raise RecordParseError(f"record #{cluster}:{position} is of the unknown type {unknown_type!r}")
+            raise RecordParseError(f"record #{cluster}:{position} has the unknown type {unknown_type!r}")
 
 
 def _check_field_types(value: Any) -> None:
@@ -152,7 +162,7 @@ def _check_field_types(value: Any) -> None:
     if isinstance(value, JsonPairs):
         for key, item in value:
             if key == "@fieldTypes" and (not isinstance(item, str) or isinstance(item, JsonNumber)):
-                raise RecordParseError("@fieldTypes is no string")
+                raise RecordParseError("@fieldTypes must be a string")
             _check_field_types(item)
     elif isinstance(value, list):
         for item in value:
@@ -160,14 +170,15 @@ def _check_field_types(value: Any) -> None:
 
 
 def _build_document_body(fields: JsonPairs, values_by_name: dict[str, Any]) -> bytes:
+    """Return the stored form of a document: `@class`, the fields, and then a single merged `@fieldTypes`."""
     class_name = values_by_name.get("@class")
     if not isinstance(class_name, str | None) or isinstance(class_name, JsonNumber):
-        raise RecordParseError(f"@class is no string: {class_name}")
+        raise RecordParseError(f"@class must be a string, not {class_name}")
     _check_field_types(fields)
     types = [item for key, item in fields if key == "@fieldTypes"]
     body = JsonPairs([("@class", class_name)] if class_name is not None else [])
     reserved_keys = {"@type", "@rid", "@version", "@class", "@fieldTypes"}
-    # The last value of a repeated key counts, as in every JSON parser.
+    # If a key is repeated, its last value wins, as in other JSON parsers.
     body += [(key, item) for key, item in values_by_name.items() if key not in reserved_keys]
     if types:
         body.append(("@fieldTypes", merge_field_types(types)))
@@ -176,22 +187,22 @@ def _build_document_body(fields: JsonPairs, values_by_name: dict[str, Any]) -> b
 
 def _parse_rid(rid: Any) -> tuple[int, int]:
     if rid is None:
-        raise RecordParseError("a record has no @rid (an import with --merge gives it a new id)")
+        raise RecordParseError("a record has no @rid (import with --merge to assign a new id)")
     match = re.fullmatch(r"#(\d{1,5}):(\d{1,19})", rid) if isinstance(rid, str) else None
     if not match:
-        raise RecordParseError(f"no record id: @rid is {rid!r}")
+        raise RecordParseError(f"@rid must be a record id such as #12:3, not {rid!r}")
     return int(match[1]), int(match[2])
 
 
 def _parse_version(value: Any) -> int:
     if not isinstance(value, JsonNumber) or not re.fullmatch(r"-?\d{1,10}", value):
-        raise RecordParseError(f"@version is no integer: {value!r}")
+        raise RecordParseError(f"@version must be an integer, not {value!r}")
     return int(value)
 
 
 def _decode_blob_base64(value: Any) -> bytes:
     if not isinstance(value, str) or isinstance(value, JsonNumber):
-        raise RecordParseError("a blob has no value in base64")
+        raise RecordParseError("the value of a blob must be a base64 string")
     try:
         return binascii.a2b_base64(value, strict_mode=True) if value else b""
     except (binascii.Error, ValueError) as error:
@@ -200,7 +211,7 @@ def _decode_blob_base64(value: Any) -> bytes:
 
 def _encode_flat_record(value: Any) -> bytes:
     if not isinstance(value, str) or isinstance(value, JsonNumber):
-        raise RecordParseError("a flat record has no value")
+        raise RecordParseError("the value of a flat record must be a string")
     try:
         return value.encode()
     except UnicodeEncodeError as error:

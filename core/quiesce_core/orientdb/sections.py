@@ -1,7 +1,7 @@
-"""Convert the sections of an export, except the records, to definitions, and indexes back to their section.
+"""Parses the sections of an export, except `records`, into Quiesce's definitions. Also converts indexes back to JSON.
 
-Formats: https://orientdb.org/docs/3.2.x/console/Export-Format.html, and the actual output of the engines from 1.3 to
-3.2.
+The format follows https://orientdb.org/docs/3.2.x/console/Export-Format.html and the actual output of OrientDB 1.3 to
+3.2. OrientDB describes an index by the name of a Java class (`defClass`) and that class's serialized state (`stream`).
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ _RID = re.compile(r"#(-?\d+):(-?\d+)")
 
 
 class SectionParseError(ValueError):
-    """The text of the section does not have the expected form. The message gives the reason."""
+    """A section is malformed. The message gives the reason."""
 
 
 @dataclass(slots=True)
 class ExportInfo:
-    """The content of the section `info`."""
+    """The content of the `info` section."""
 
-    # 0 if the file has no section `info`.
+    # 0 if the file has no `info` section.
     exporter_version: int = 0
     engine_version: str = ""
-    # Records of the engine itself. They are not imported.
+    # The ids of OrientDB's internal records, which are not imported.
     engine_records: frozenset[tuple[int, int]] = frozenset({(0, 1), (0, 2)})
-    # JSON that Quiesce added to OrientDB's own keys, to restore a database exactly; see layout.py.
+    # The `quiesce` key that Quiesce adds to its own exports to make them lossless; see export_text.py.
     quiesce_json: bytes = b""
     # Record clusters that Quiesce wrote only because OrientDB needs ids without gaps.
     fillers: frozenset[int] = frozenset()
@@ -65,7 +65,7 @@ class _ClassJson(msgspec.Struct):
     # Some files have null, because JSON has no infinity.
     oversize: float | None = None
     strict_mode: bool = msgspec.field(name="strictMode", default=False)
-    # Engines up to 2.0 write one super-class, engines from 2.1 on a list.
+    # OrientDB 2.0 and earlier write a single superclass. Later versions write a list.
     super_class: str | None = msgspec.field(name="super-class", default=None)
     super_classes: list[str] | None = msgspec.field(name="super-classes", default=None)
     short_name: str | None = msgspec.field(name="short-name", default=None)
@@ -89,22 +89,28 @@ _PROPERTY_KEYS = _list_json_keys(_PropertyJson)
 
 
 def parse_info(text: bytes) -> ExportInfo:
-    """Parse the section `info`. Raises SectionParseError."""
+    """Parse an export's `info` section: its versions, the ids of OrientDB's internal records, and Quiesce's metadata.
+
+    All keys are optional. Raises SectionParseError.
+    """
     fields = _parse_json_object(text)
     info = ExportInfo()
     version = fields.get("exporter-version")
     if version is not None:
         if not isinstance(version, JsonNumber) or not version.isdigit():
-            raise SectionParseError(f"exporter-version is no number: {version}")
+            raise SectionParseError(f"exporter-version must be a number, not {version}")
         info.exporter_version = int(version)
     engine = fields.get("engine-version")
     info.engine_version = engine if isinstance(engine, str) else ""
+
     engine_rids = (fields.get("schemaRecordId"), fields.get("indexMgrRecordId"))
     matches = [_RID.fullmatch(rid) for rid in engine_rids if isinstance(rid, str)]
     info.engine_records |= {(int(match[1]), int(match[2])) for match in matches if match}
+
     quiesce_info = fields.get("quiesce")
     if isinstance(quiesce_info, JsonPairs):
         info.quiesce_json = format_json(quiesce_info).encode()
+        # Fillers are empty record clusters that Quiesce exported only because OrientDB needs ids without gaps.
         fillers = dict(quiesce_info).get("fillers")
         if isinstance(fillers, list):
             info.fillers = frozenset(
@@ -114,14 +120,14 @@ def parse_info(text: bytes) -> ExportInfo:
 
 
 def parse_clusters(text: bytes) -> list[RecordCluster]:
-    """Parse the section `clusters`. The result is sorted by id. Raises SectionParseError."""
+    """Parse the `clusters` section. The result is sorted by id. Raises SectionParseError."""
     clusters = _decode_with_coercion(text, list[_ClusterJson])
     for cluster in clusters:
         if not 0 <= cluster.id <= MAX_CLUSTER_ID:
-            raise SectionParseError(f"cluster `{cluster.name}` has the id {cluster.id}")
-    if len({cluster.id for cluster in clusters}) < len(clusters) or len({cluster.name for cluster in clusters}) < len(
-        clusters
-    ):
+            raise SectionParseError(f"the id {cluster.id} of cluster `{cluster.name}` is out of range")
+    distinct_ids = {cluster.id for cluster in clusters}
+    distinct_names = {cluster.name for cluster in clusters}
+    if len(distinct_ids) < len(clusters) or len(distinct_names) < len(clusters):
         raise SectionParseError("two clusters have the same id or name")
     return [
         RecordCluster(id=cluster.id, name=cluster.name) for cluster in sorted(clusters, key=lambda cluster: cluster.id)
@@ -129,23 +135,25 @@ def parse_clusters(text: bytes) -> list[RecordCluster]:
 
 
 def parse_schema(text: bytes) -> tuple[list[ClassDefinition], bytes]:
-    """Parse the section `schema`. Raises SectionParseError.
+    """Parse the `schema` section. Raises SectionParseError.
 
-    Return the classes, super-classes first, and the JSON of all keys that a definition cannot hold: `section` has those
-    of the section itself, and `unknown` those of classes and properties, by `Class` and `Class.property`.
+    Return the classes (superclasses first), and a JSON object that preserves everything else for a later export.
+    In that object, `section` contains the schema's own keys, and `unknown` contains the unrecognized keys of classes
+    and properties, under `Class` or `Class.property`.
     """
     section = _parse_json_object(text)
     classes = section.pop("classes", [])
-    definitions = [
-        _to_class_definition(parsed_class)
-        for parsed_class in _decode_with_coercion(format_json(classes).encode(), list[_ClassJson])
-    ]
+    parsed_classes = _decode_with_coercion(format_json(classes).encode(), list[_ClassJson])
+    definitions = [_to_class_definition(parsed_class) for parsed_class in parsed_classes]
+
     unknown = JsonPairs()
     for class_json in classes:
         values_by_name = dict(class_json)
-        unknown += _collect_unknown_keys(values_by_name["name"], class_json, _CLASS_KEYS)
+        class_name = values_by_name["name"]
+        unknown += _collect_unknown_keys(class_name, class_json, _CLASS_KEYS)
         for prop in values_by_name.get("properties", []):
-            unknown += _collect_unknown_keys(f"{values_by_name['name']}.{dict(prop)['name']}", prop, _PROPERTY_KEYS)
+            property_name = dict(prop)["name"]
+            unknown += _collect_unknown_keys(f"{class_name}.{property_name}", prop, _PROPERTY_KEYS)
     extra = JsonPairs([("section", JsonPairs(section.items())), ("unknown", unknown)])
     return _validate_and_sort_classes(definitions), format_json(extra).encode()
 
@@ -156,19 +164,21 @@ def _collect_unknown_keys(schema_path: str, fields: JsonPairs, known_keys: froze
 
 
 def _to_class_definition(class_json: _ClassJson) -> ClassDefinition:
-    super_classes = (
-        class_json.super_classes
-        if class_json.super_classes is not None
-        else [class_json.super_class]
-        if class_json.super_class
-        else []
-    )
+    """Convert a class from an export to Quiesce's definition. A class without record clusters becomes abstract."""
+    if class_json.super_classes is not None:
+        super_classes = class_json.super_classes
+    elif class_json.super_class:
+        super_classes = [class_json.super_class]
+    else:
+        super_classes = []
+
+    # OrientDB uses -1 for "no record cluster".
     clusters = [cluster for cluster in class_json.cluster_ids if cluster >= 0]
     if any(cluster > MAX_CLUSTER_ID for cluster in [*clusters, class_json.default_cluster_id]):
         raise SectionParseError(f"class `{class_json.name}` has a cluster id that is out of range")
     return ClassDefinition(
         name=class_json.name,
-        # After manual formatting, names may have blanks around them. OrientDB's importer fails on these.
+        # A manually formatted file may have spaces around these names, which OrientDB's importer fails on.
         super_classes=[name.strip() for name in super_classes],
         abstract=class_json.abstract or not clusters,
         strict_mode=class_json.strict_mode,
@@ -201,14 +211,14 @@ def _to_property_definition(property_json: _PropertyJson) -> PropertyDefinition:
 
 
 def _validate_and_sort_classes(classes: list[ClassDefinition]) -> list[ClassDefinition]:
-    """Return the classes in an order in which a database can create them."""
+    """Sort the classes with superclasses first. Reject duplicate names, missing superclasses and cycles."""
     names = {definition.name for definition in classes}
     if len(names) < len(classes):
         raise SectionParseError("two classes have the same name")
     for definition in classes:
         for name in definition.super_classes:
             if name not in names:
-                raise SectionParseError(f"class `{definition.name}` extends `{name}`, which the file does not hold")
+                raise SectionParseError(f"class `{definition.name}` extends `{name}`, which is not in the file")
     ordered = sort_super_classes_first(sorted(classes, key=lambda definition: definition.name))
     defined_names: set[str] = set()
     for definition in ordered:
@@ -219,10 +229,10 @@ def _validate_and_sort_classes(classes: list[ClassDefinition]) -> list[ClassDefi
 
 
 def sort_super_classes_first(classes: Iterable[ClassDefinition]) -> list[ClassDefinition]:
-    """Sort classes so that each follows its super-classes. Super-classes that are not given are ignored."""
+    """Sort classes topologically, superclasses first. Superclasses that are not in `classes` are ignored."""
     classes_by_name = {definition.name: definition for definition in classes}
     ordered: dict[str, ClassDefinition] = {}
-    # Not recursive: a chain of classes may be longer than Python's recursion limit.
+    # A depth-first search with an explicit stack, because an inheritance chain may exceed Python's recursion limit.
     for start_name in classes_by_name:
         path = [] if start_name in ordered else [start_name]
         while path:
@@ -240,7 +250,7 @@ def sort_super_classes_first(classes: Iterable[ClassDefinition]) -> list[ClassDe
 
 
 def copy_class_with_clusters(original: ClassDefinition, cluster_ids: Iterable[int]) -> ClassDefinition:
-    """Return a class with other record clusters. If its default cluster is not among them, the first one is."""
+    """Copy a class with new record cluster ids. If its default is not among them, the first becomes the default."""
     definition = ClassDefinition()
     definition.CopyFrom(original)
     definition.cluster_ids[:] = cluster_ids
@@ -252,23 +262,23 @@ def copy_class_with_clusters(original: ClassDefinition, cluster_ids: Iterable[in
 
 
 def parse_broken_rids(text: bytes) -> list[str]:
-    """Return the ids in the section `brokenRids`, which OrientDB writes without quotes. Raises SectionParseError."""
+    """Parse the `brokenRids` section, a list of unquoted record ids. Raises SectionParseError."""
     rids = re.findall(r"#-?\d+:-?\d+", text.decode("latin-1"))
     rest = re.sub(rb'#-?\d+:-?\d+|[\s,"\[\]]', b"", text)
     if rest:
-        raise SectionParseError(f"{rest[:40]!r} is no record id")
+        raise SectionParseError(f"{rest[:40]!r} is not a record id")
     return rids
 
 
 def _parse_json_object(text: bytes) -> dict[str, Any]:
     fields = _parse_or_raise(parse_json, text)
     if not isinstance(fields, JsonPairs):
-        raise SectionParseError("an object expected")
+        raise SectionParseError("expected a JSON object")
     return dict(fields)
 
 
 def _decode_with_coercion(text: bytes, target_type: type[T]) -> T:
-    # Not strict: engines wrote some numbers and booleans as strings, and some strings as numbers or booleans.
+    # Some OrientDB versions write numbers and booleans as strings, and vice versa.
     return _parse_or_raise(lambda data: msgspec.json.decode(data, type=target_type, strict=False), text)
 
 
@@ -303,10 +313,10 @@ class _IndexStreamJson(msgspec.Struct):
 
     @property
     def nulls_ignored(self) -> bool:
-        """Whether records with a null key stay out of the index.
+        """Whether records with a null key are omitted from the index.
 
-        Engines before 1.7 never index null, and write no flag. So OrientDB reads everything but `false` as true: see
-        `serializeFromStream` in OPropertyIndexDefinition and OCompositeIndexDefinition.
+        Versions before 1.7 never index null and do not write this flag, so OrientDB treats anything but `false` as
+        true. See `serializeFromStream` in OPropertyIndexDefinition and OCompositeIndexDefinition.
         """
         return self.null_values_ignored is not False
 
@@ -326,14 +336,14 @@ class _IndexJson(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class ExportedIndex:
-    """An index of an export: its definition, and its original text, which a later export writes again."""
+    """An index in an export: its parsed definition, and its original JSON for exporting it again."""
 
     definition: IndexDefinition
     raw: bytes
 
 
 def parse_indexes(text: bytes) -> list[ExportedIndex]:
-    """Parse the section `indexes`. Raises SectionParseError."""
+    """Parse the `indexes` section. Raises SectionParseError."""
     try:
         # The decoder does not check the encoding of the values that it keeps raw.
         text.decode()
@@ -361,19 +371,24 @@ def _parse_index(raw: bytes) -> ExportedIndex:
 
 
 def compact_json(text: bytes) -> bytes:
-    """Remove the white space outside the strings of JSON text."""
+    """Remove the whitespace between JSON tokens."""
     return msgspec.json.format(text, indent=-1)
 
 
 def _extract_index_fields(definition_class: str, stream: _IndexStreamJson) -> list[IndexField]:
-    """Return the fields of an index, or none if Quiesce does not maintain indexes with this kind of definition."""
+    """Convert an OrientDB index definition to Quiesce's index fields.
+
+    `definition_class` is the definition's Java class name, and `stream` is its serialized state. A composite index
+    contains one nested definition per field. The result is empty if Quiesce cannot maintain this kind of index.
+    """
     if definition_class == _COMPOSITE_INDEX:
         if len(stream.kinds) != len(stream.parts):
             raise SectionParseError("indClasses and indexDefinitions of a composite index differ in length")
-        parts = [
-            _extract_index_fields(*kind_and_stream) for kind_and_stream in zip(stream.kinds, stream.parts, strict=True)
-        ]
-        return [field for part in parts for field in part] if all(parts) else []
+        parts = [_extract_index_fields(kind, part) for kind, part in zip(stream.kinds, stream.parts, strict=True)]
+        if not all(parts):
+            return []
+        return [field for part in parts for field in part]
+
     if definition_class == _PROPERTY_INDEX:
         index_by = IndexField.BY_VALUE
     elif definition_class in (_LIST_INDEX, _RID_BAG_INDEX):
@@ -382,11 +397,13 @@ def _extract_index_fields(definition_class: str, stream: _IndexStreamJson) -> li
         index_by = IndexField.BY_ITEM if stream.by == "VALUE" else IndexField.BY_MAP_KEY
     else:
         return []
+
+    default_key_type = "LINK" if definition_class == _RID_BAG_INDEX else "STRING"
     return [
         IndexField(
             name=stream.field,
-            key_type=stream.key_type or ("LINK" if definition_class == _RID_BAG_INDEX else "STRING"),
-            # As in OAbstractIndexDefinition.setCollate. Unlike a new index, it does not inherit from its property.
+            key_type=stream.key_type or default_key_type,
+            # As in OAbstractIndexDefinition.setCollate, an imported index does not inherit its property's collation.
             collate=stream.collate or "default",
             by=index_by,
             nulls_ignored=stream.nulls_ignored,
@@ -395,27 +412,33 @@ def _extract_index_fields(definition_class: str, stream: _IndexStreamJson) -> li
 
 
 def index_to_json(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
-    """Return an index in the form of an export of engine 3.2."""
+    """Return an index as the JSON object that OrientDB 3.2 would export.
+
+    OrientDB describes an index by a Java class name and a "stream", which is that class's serialized state. An index
+    on several fields becomes a composite with one nested definition per field.
+    """
     if len(index.fields) == 1:
-        kind, stream = _index_field_to_json(index, index.fields[0], schema)
+        definition_class, stream = _index_field_to_json(index, index.fields[0], schema)
     else:
         parts = [_index_field_to_json(index, field, schema) for field in index.fields]
-        kind = _COMPOSITE_INDEX
+        definition_class = _COMPOSITE_INDEX
         stream = {
             "@type": "d",
             "@version": 0,
             "className": index.class_name,
-            "indexDefinitions": [part for _, part in parts],
-            "indClasses": [name for name, _ in parts],
+            "indexDefinitions": [part_stream for _, part_stream in parts],
+            "indClasses": [part_class for part_class, _ in parts],
             "nullValuesIgnored": index.nulls_ignored,
         }
+
+    default_algorithm = "HASH_INDEX" if index.type.endswith("HASH_INDEX") else "CELL_BTREE"
     clusters = map(schema.clusters.get, schema.list_cluster_ids(index.class_name))
     document: dict[str, Any] = {
         "name": index.name,
         "type": index.type,
-        "algorithm": index.algorithm or ("HASH_INDEX" if index.type.endswith("HASH_INDEX") else "CELL_BTREE"),
+        "algorithm": index.algorithm or default_algorithm,
         "clustersToIndex": [cluster.name for cluster in clusters if cluster],
-        "definition": {"defClass": kind, "stream": stream},
+        "definition": {"defClass": definition_class, "stream": stream},
     }
     if index.metadata:
         document["metadata"] = msgspec.Raw(index.metadata)
@@ -423,18 +446,22 @@ def index_to_json(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
 
 
 def can_regenerate_index_json(index: ExportedIndex, schema: Schema) -> bool:
-    """Whether the definition alone is enough to write the index exactly as in its original file."""
+    """Return whether `index_to_json` reproduces the index's original JSON, so that it need not be preserved."""
     if not index.definition.fields:
         return False
     original = msgspec.json.decode(index.raw)
     regenerated = msgspec.json.decode(msgspec.json.encode(index_to_json(index.definition, schema)))
     for document in (original, regenerated):
-        # This list is a set, in the order of a hash table.
+        # OrientDB writes this list in hash table order, which has no meaning.
         document["clustersToIndex"] = sorted(document.get("clustersToIndex", []))
     return bool(original == regenerated)
 
 
 def _index_field_to_json(index: IndexDefinition, field: IndexField, schema: Schema) -> tuple[str, dict[str, Any]]:
+    """Return OrientDB's definition of one indexed field: a Java class name, and its serialized state ("stream").
+
+    The class depends on what is indexed: the value itself, a map's keys or values, or the items of a list or link bag.
+    """
     stream: dict[str, Any] = {
         "@type": "d",
         "@version": 0,
@@ -445,20 +472,19 @@ def _index_field_to_json(index: IndexDefinition, field: IndexField, schema: Sche
         # In a composite index, each field has its own setting.
         "nullValuesIgnored": field.nulls_ignored if len(index.fields) > 1 else index.nulls_ignored,
     }
-    kind = _PROPERTY_INDEX
     if field.by == IndexField.BY_MAP_KEY:
-        kind = _MAP_INDEX
         stream["mapIndexBy"] = "KEY"
-    elif field.by == IndexField.BY_ITEM:
-        declared = schema.find_property(index.class_name, field.name)
-        match declared.type if declared else "":
-            case "EMBEDDEDMAP" | "LINKMAP":
-                kind = _MAP_INDEX
-                stream["mapIndexBy"] = "VALUE"
-            case "LINKBAG":
-                kind = _RID_BAG_INDEX
-            case "" if field.key_type == "LINK" and field.name.startswith(EDGE_FIELD_PREFIXES):
-                kind = _RID_BAG_INDEX
-            case _:
-                kind = _LIST_INDEX
-    return kind, stream
+        return _MAP_INDEX, stream
+    if field.by != IndexField.BY_ITEM:
+        return _PROPERTY_INDEX, stream
+
+    declared = schema.find_property(index.class_name, field.name)
+    declared_type = declared.type if declared else ""
+    if declared_type in ("EMBEDDEDMAP", "LINKMAP"):
+        stream["mapIndexBy"] = "VALUE"
+        return _MAP_INDEX, stream
+    # A vertex stores its edges in link bags, even if no property declares them.
+    is_edge_field = not declared_type and field.key_type == "LINK" and field.name.startswith(EDGE_FIELD_PREFIXES)
+    if declared_type == "LINKBAG" or is_edge_field:
+        return _RID_BAG_INDEX, stream
+    return _LIST_INDEX, stream

@@ -1,6 +1,7 @@
-"""The first pass over an export: check that the file is complete, and read everything except the records.
+"""The "survey" is the first pass over an export. It checks that the file is well-formed and complete.
 
-The options of an import then select the classes and record clusters to import.
+It collects the schema, the other sections and the record ids, but not the record bodies. `select_for_import` then
+narrows the survey to the classes and record clusters that the import options select.
 """
 
 from __future__ import annotations
@@ -47,50 +48,50 @@ class SkippedRecord:
     section: str
     # The record id, or "" if it cannot be read.
     record: str
-    # The byte offset of the record in the unpacked file.
+    # The byte offset of the record in the uncompressed file.
     byte: int
     reason: str
 
 
 @dataclass(slots=True)
 class ExportSurvey:
-    """The content of an export, without the records.
+    """Everything in an export except the record bodies.
 
     An import narrows it to what it will write: first with `select_for_import`, then with `exclude_record`.
     """
 
     path: Path
-    # For a merge: accept records without an id, and give records to the classes that they name.
+    # For a merge: accept records without an id, and assign records to classes by their `@class`.
     allocates_ids: bool = False
     info: ExportInfo = field(default_factory=ExportInfo)
     clusters: list[RecordCluster] = field(default_factory=list)
     classes: list[ClassDefinition] = field(default_factory=list)
-    # Classes that records name, and that the file does not define.
+    # Classes that occur in a record's `@class`, but are not defined in the file.
     undefined_classes: set[str] = field(default_factory=set)
     # For a merge: the classes of the existing database.
     target_classes: list[ClassDefinition] = field(default_factory=list)
     indexes: list[ExportedIndex] = field(default_factory=list)
-    # JSON by section name. Quiesce only stores these sections, and writes them again in an export.
+    # The sections that Quiesce stores only to export them again, as JSON by section name.
     preserved: dict[str, bytes] = field(default_factory=dict)
     rids: RidSet = field(default_factory=RidSet)
-    # The number of records to import, by cluster id. The engine's own record clusters are not included.
+    # The number of records to import, by record cluster id. OrientDB's internal record clusters are not included.
     counts: dict[int, int] = field(default_factory=dict)
     # Record clusters in `counts` that are created without their records.
     emptied_clusters: set[int] = field(default_factory=set)
     # Records that are skipped because they cannot be imported.
     skipped: set[tuple[int, int]] = field(default_factory=set)
     engine_records: int = 0
-    # Records of the file that are not imported, by record cluster: the engine's own, and those that options exclude.
+    # The number of records not imported, by record cluster: internal records, and records excluded by the options.
     left_out: dict[str, int] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
     def build_schema(self) -> Schema:
-        """Return a copy of the present definitions, with the ids of the file."""
+        """Return a copy of the survey's current definitions, using the file's ids."""
         indexes = [index.definition for index in self.indexes]
         return Schema(Database(clusters=self.clusters, classes=self.classes, indexes=indexes, preserved=self.preserved))
 
     def open_reader(self, on_malformed: MalformedHandler | None = None) -> ExportReader:
-        """Return a reader for one more pass over the file."""
+        """Return a reader for another pass over the file."""
         return ExportReader(
             self.path, on_malformed=on_malformed, new_ids=TemporaryRidAllocator() if self.allocates_ids else None
         )
@@ -102,12 +103,12 @@ class ExportSurvey:
 
     @property
     def record_classes(self) -> list[ClassDefinition]:
-        """The definitions that give the records their types: those of the file, or else those of the database."""
+        """The classes that determine the records' field types. The file's definitions override the database's."""
         defined = [definition for definition in self.classes if definition.name not in self.undefined_classes]
         return list(Schema(Database(classes=[*self.target_classes, *defined])).classes.values())
 
     def filter_imported_records(self, records: Iterable[ExportedRecord]) -> list[ExportedRecord]:
-        """Return the records to import, without the engine's own and the excluded ones."""
+        """Return the records to import, omitting OrientDB's internal records and excluded records."""
         clusters = self.counts.keys() - self.emptied_clusters
         engine_rids = self.info.engine_records
         selected = [record for record in records if record[0] in clusters and (record[0], record[1]) not in engine_rids]
@@ -124,9 +125,9 @@ class ExportSurvey:
         )
 
     def build_known_records(self) -> KnownRecords:
-        """Return the information of `is_imported` for checks of many records.
+        """Return the native equivalent of `is_imported`, for checking many records.
 
-        Call it after all record clusters are hidden. Records that are skipped later are taken into account.
+        Call it after the record clusters have been selected. Records that are skipped later are taken into account.
         """
         clusters = self.counts.keys() - self.emptied_clusters
         return KnownRecords(self.rids.get_position_runs(clusters), self.info.engine_records, self.skipped)
@@ -138,7 +139,7 @@ class ExportSurvey:
 
 
 def survey_export(path: Path) -> ExportSurvey:
-    """Read a whole export, check its form, and return its content without the records.
+    """Read a whole export, check that it is well-formed, and return everything except the record bodies.
 
     Raises:
         MalformedExport, TruncatedExport, FileUnusable: the file cannot be read.
@@ -152,13 +153,15 @@ def survey_export(path: Path) -> ExportSurvey:
 def survey_export_incrementally(
     survey: ExportSurvey, on_skip: Callable[[SkippedRecord], None] | None = None
 ) -> Iterator[float]:
-    """Fill a survey in steps, so that other tasks can run in between. Yield the part of the file that has been read.
+    """Read the file at `survey.path`, and fill in `survey` with its sections and record ids.
 
-    `on_skip` is called for each record that cannot be read. If it is None, the first such record is an error.
+    After each section or batch of records, yield the fraction of the file read, so that other tasks can run. The
+    survey is complete only when the generator is exhausted. Malformed records are passed to `on_skip`, or raise
+    MalformedExport if it is None.
     """
     offset = 0
     flat_rids: list[str] = []
-    # The class that all records of a record cluster name, by its id; "" if there is no such class.
+    # For a merge: the `@class` shared by all records in each record cluster, or "" if they share none.
     class_by_cluster: dict[int, str] = {}
 
     def skip_malformed_record(offset: int, rid: str, error: RecordParseError) -> None:
@@ -166,27 +169,27 @@ def survey_export_incrementally(
             on_skip(SkippedRecord("records", rid, offset, str(error)))
 
     new_ids = TemporaryRidAllocator() if survey.allocates_ids else None
-    with ExportReader(survey.path, on_malformed=skip_malformed_record if on_skip else None, new_ids=new_ids) as reader:
+    on_malformed = skip_malformed_record if on_skip else None
+    with ExportReader(survey.path, on_malformed=on_malformed, new_ids=new_ids) as reader:
         for part in reader:
-            section, offset = (
-                (part.name, part.offset) if isinstance(part, ExportSection) else ("records", part[0].offset)
-            )
             try:
                 if isinstance(part, ExportSection):
+                    offset = part.offset
                     _parse_section_into_survey(survey, part)
                 else:
+                    offset = part[0].offset
                     survey.rids.add(part)
                     flat_rids += [record.rid for record in part if record.flat]
                     if new_ids:
                         _track_cluster_classes(part, class_by_cluster)
             except (SectionParseError, DuplicateRecord) as error:
+                section = part.name if isinstance(part, ExportSection) else "records"
                 raise _build_malformed_error(survey.path, error, offset, section) from error
             yield reader.progress
-        lost_key_count = reader.lost_blob_keys
-        if lost_key_count:
-            survey.notes.append(
-                f"{format_amount(lost_key_count, 'keys')} of blobs left out: a blob has nothing but its value"
-            )
+        if reader.lost_blob_keys:
+            lost_keys = format_amount(reader.lost_blob_keys, "keys")
+            survey.notes.append(f"dropped {lost_keys} from blobs, because a blob stores only its value")
+
     try:
         survey.rids.close()
     except DuplicateRecord as error:
@@ -208,20 +211,22 @@ def _track_cluster_classes(records: list[ExportedRecord], class_by_cluster: dict
 
 
 def _assign_unowned_clusters(survey: ExportSurvey, class_by_cluster: dict[int, str]) -> None:
-    """Give each record cluster without a class to the class that all its records name. Define it if necessary.
+    """Assign each unowned record cluster to the class that all its records share, defining the class if necessary.
 
-    Scans and indexes find a record by its record cluster, and a file without a schema does not name the owners.
+    Scans and indexes find a class's records through its record clusters, but a file without a schema does not say
+    which class owns them.
     """
     classes_by_name = {to_lower_case(definition.name): definition for definition in survey.classes}
     owned = {cluster for definition in survey.classes for cluster in definition.cluster_ids}
     for cluster, name in class_by_cluster.items():
         if not name or cluster in owned or not survey.counts.get(cluster):
             continue
-        if to_lower_case(name) not in classes_by_name:
-            classes_by_name[to_lower_case(name)] = ClassDefinition(name=name)
-            survey.classes.append(classes_by_name[to_lower_case(name)])
+        lower_name = to_lower_case(name)
+        if lower_name not in classes_by_name:
+            classes_by_name[lower_name] = ClassDefinition(name=name)
+            survey.classes.append(classes_by_name[lower_name])
             survey.undefined_classes.add(name)
-        classes_by_name[to_lower_case(name)].cluster_ids.append(cluster)
+        classes_by_name[lower_name].cluster_ids.append(cluster)
 
 
 def _add_clusters_for_new_records(survey: ExportSurvey, class_names: list[str]) -> None:
@@ -232,16 +237,17 @@ def _add_clusters_for_new_records(survey: ExportSurvey, class_names: list[str]) 
         survey.clusters.append(RecordCluster(id=cluster, name=to_lower_case(name) or "default"))
     if records:
         survey.notes.append(
-            f"{format_amount(records, 'records')} without an id in the file; the import chooses new ids"
+            f"the file contains {format_amount(records, 'records')} without an id; the import assigns new ids"
         )
 
 
 def _build_malformed_error(path: Path, error: Exception, offset: int, section: str) -> QuiesceError:
-    detail = f"record {error} is there twice" if isinstance(error, DuplicateRecord) else error
+    detail = f"record {error} appears twice" if isinstance(error, DuplicateRecord) else error
     return reasons.malformed_export(file=path, detail=detail, byte=offset, section=section)
 
 
 def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> None:
+    """Add a top-level section to the survey. Content that Quiesce does not use is preserved for later exports."""
     match section.name:
         case "info":
             survey.info = parse_info(section.text)
@@ -257,14 +263,14 @@ def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> 
             if broken_rids:
                 survey.preserved["brokenRids"] = msgspec.json.encode(broken_rids)
                 survey.notes.append(
-                    f"{format_amount(len(broken_rids), 'records')} broken before the export: "
+                    f"the file lists {format_amount(len(broken_rids), 'records')} as broken before the export: "
                     f"{', '.join(broken_rids[:5])}"
                 )
         case "manualIndexes":
             survey.preserved["manualIndexes"] = _normalize_json(section.text)
         case unknown_name:
             survey.preserved[f"section:{unknown_name}"] = _normalize_json(section.text)
-            survey.notes.append(f"section `{unknown_name}` is not known; it is kept for the next export")
+            survey.notes.append(f"section `{unknown_name}` is not recognized, but is preserved for later exports")
 
 
 def _normalize_json(text: bytes) -> bytes:
@@ -275,45 +281,61 @@ def _normalize_json(text: bytes) -> bytes:
 
 
 def _finalize_survey(survey: ExportSurvey) -> None:
-    """Compute the values that depend on several sections. The sections may be in any order."""
+    """Reconcile the record clusters, classes and record ids, once all of the file's sections have been read.
+
+    This defines the record clusters that are used but not declared, drops fillers, and counts the records to import.
+    It cannot be done earlier, because the sections may come in any order.
+    """
     counts = survey.rids.count_by_cluster()
     owned_ids = {cluster_id for definition in survey.classes for cluster_id in definition.cluster_ids}
     used_ids = owned_ids | set(counts)
     defined_ids = {cluster.id for cluster in survey.clusters}
     used_names = {cluster.name for cluster in survey.clusters}
     if 0 not in owned_ids | defined_ids and (0, 1) in survey.rids:
-        # Without the section `clusters`, nothing else says that #0:0 is the configuration of the engine's storage.
+        # Without a `clusters` section, only the schema record #0:1 shows that #0:0 is OrientDB's storage configuration.
         survey.info.engine_records |= {(0, 0)}
+
     for cluster_id in sorted(used_ids - defined_ids):
         name = _make_unique_name(f"cluster_{cluster_id}", used_names)
         used_names.add(name)
         survey.clusters.append(RecordCluster(id=cluster_id, name=name))
-        survey.notes.append(f"cluster {cluster_id} is not among the file's clusters; it becomes `{name}`")
-    # Drop the fillers that Quiesce's exports contain because OrientDB needs ids without gaps.
+        survey.notes.append(f"cluster {cluster_id} is not defined in the file, so it is imported as `{name}`")
+
+    # Fillers are the empty record clusters that Quiesce exports only because OrientDB needs ids without gaps.
     gaps = {cluster.id for cluster in survey.clusters if cluster.name == f"gap_{cluster.id}"}
     filler_ids = (gaps | survey.info.fillers) - used_ids
     survey.clusters = [cluster for cluster in survey.clusters if cluster.id not in filler_ids]
     survey.clusters.sort(key=lambda cluster: cluster.id)
+
+    _count_records_to_import(survey, counts)
+    _restore_preserved_sections(survey)
+
+
+def _count_records_to_import(survey: ExportSurvey, counts_in_file: dict[int, int]) -> None:
+    """Split each record cluster's count into the records to import and OrientDB's internal records."""
     for cluster in survey.clusters:
-        engine_count = total = counts.get(cluster.id, 0)
-        if to_lower_case(cluster.name) not in ENGINE_CLUSTERS:
+        total = counts_in_file.get(cluster.id, 0)
+        if to_lower_case(cluster.name) in ENGINE_CLUSTERS:
+            engine_count = total
+        else:
             engine_count = sum(rid[0] == cluster.id and rid in survey.rids for rid in survey.info.engine_records)
             survey.counts[cluster.id] = total - engine_count
         if engine_count:
             survey.left_out[cluster.name] = engine_count
     survey.engine_records = sum(survey.left_out.values())
-    _restore_preserved_sections(survey)
 
 
 def _restore_property_texts(survey: ExportSurvey, texts: Any) -> None:
-    """Restore default values and patterns that an export of Quiesce contains in a changed form for OrientDB."""
+    """Restore the original default values and patterns that a Quiesce export rewrote for OrientDB's importer."""
     if not isinstance(texts, JsonPairs):
         return
     texts_by_property = dict(texts)
     for definition in survey.classes:
         for prop in definition.properties:
             original_texts = texts_by_property.get(f"{definition.name}.{prop.name}")
-            for key, text in original_texts if isinstance(original_texts, JsonPairs) else ():
+            if not isinstance(original_texts, JsonPairs):
+                continue
+            for key, text in original_texts:
                 # If the text does not match, the file was edited after the export. Keep the edited value.
                 if key == "default-value" and replace_double_quotes_in_default(text) == (prop.default_value or None):
                     prop.default_value = text
@@ -328,9 +350,9 @@ def _make_unique_name(name: str, used_names: set[str]) -> str:
 
 
 def _restore_preserved_sections(survey: ExportSurvey) -> None:
-    """Restore the preserved sections of an export of Quiesce.
+    """If Quiesce wrote the file, restore the preserved sections that it embedded in `info`.
 
-    They are from the first import into the exported database. They replace the sections of this file.
+    They date from the original import into the exported database, and take precedence over the file's own sections.
     """
     if not survey.info.quiesce_json:
         return
@@ -345,13 +367,13 @@ def _restore_preserved_sections(survey: ExportSurvey) -> None:
 
 
 def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
-    """Remove everything from a survey that the options exclude. Links to excluded records count as dangling.
+    """Remove everything that the options exclude from a survey. Links to excluded records become dangling.
 
     The records of a record cluster are imported if the options select the record cluster and its class. The
-    super-classes of a selected class are always created, but without their records if the options exclude them.
+    superclasses of a selected class are always created, but without their records if the options exclude them.
 
     Raises:
-        InvalidRequest: the file does not contain a name that an option uses.
+        InvalidRequest: an include filter refers to a class or record cluster that is not in the file.
     """
     _check_names_exist(options.include_classes, (definition.name for definition in survey.classes), "class")
     _check_names_exist(options.include_clusters, (record_cluster.name for record_cluster in survey.clusters), "cluster")
@@ -362,13 +384,8 @@ def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
         for cluster_id in survey.counts
         if not (options.include_records and is_cluster_selected(cluster_id, schema, options))
     }
-    records = 0
-    for cluster in map(schema.get_cluster, sorted(excluded_clusters)):
-        if count := survey.counts.pop(cluster.id):
-            records += count
-            survey.left_out[cluster.name] = survey.left_out.get(cluster.name, 0) + count
-    if records:
-        survey.notes.append(f"{format_amount(records, 'records')} left out, as the options say")
+    _exclude_cluster_records(survey, schema, excluded_clusters)
+
     has_cluster_filter = bool(options.include_clusters or options.exclude_clusters)
     if has_cluster_filter or len(classes) < len(survey.classes):
         _prune_definitions(survey, classes, excluded_clusters)
@@ -376,42 +393,56 @@ def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
         # Keep the record clusters, because the classes refer to them.
         survey.counts |= dict.fromkeys(excluded_clusters, 0)
         survey.emptied_clusters |= excluded_clusters
+
     if not options.include_indexes and survey.indexes:
-        survey.notes.append(f"{format_amount(len(survey.indexes), 'indexes')} left out, as the options say")
+        survey.notes.append(f"{format_amount(len(survey.indexes), 'indexes')} excluded by the import options")
         survey.indexes = []
     if not options.include_manual_indexes and "manualIndexes" in survey.preserved:
         del survey.preserved["manualIndexes"]
-        survey.notes.append("manual indexes were left out, as the options say")
+        survey.notes.append("manual indexes excluded by the import options")
+
+
+def _exclude_cluster_records(survey: ExportSurvey, schema: Schema, cluster_ids: set[int]) -> None:
+    """Move the record counts of the given record clusters from `survey.counts` to `survey.left_out`."""
+    excluded_count = 0
+    for cluster in map(schema.get_cluster, sorted(cluster_ids)):
+        if count := survey.counts.pop(cluster.id):
+            excluded_count += count
+            survey.left_out[cluster.name] = survey.left_out.get(cluster.name, 0) + count
+    if excluded_count:
+        survey.notes.append(f"{format_amount(excluded_count, 'records')} excluded by the import options")
 
 
 def _check_names_exist(requested: Iterable[str] | None, available: Iterable[str], kind: str) -> None:
     known = {to_lower_case(name) for name in available}
     missing = sorted(name for name in requested or () if to_lower_case(name) not in known)
     if missing:
-        raise InvalidRequest(detail=f"the file holds no {kind} `{', '.join(missing)}`")
+        raise InvalidRequest(detail=f"the file contains no {kind} `{', '.join(missing)}`")
 
 
 def _prune_definitions(survey: ExportSurvey, selected_classes: set[str], excluded_clusters: set[int]) -> None:
+    """Remove the classes, record clusters and indexes that a filtered import does not need from the survey.
+
+    The selected classes and their superclasses remain. An excluded record cluster remains, but empty, if one of these
+    classes would otherwise have none.
+    """
     schema = survey.build_schema()
     needed_classes = {needed.name for name in selected_classes for needed in schema.list_class_and_superclasses(name)}
     ancestors_only = sorted(needed_classes - selected_classes)
     if ancestors_only:
-        survey.notes.append(f"classes that others extend came in without their records: {', '.join(ancestors_only)}")
-    # Keep at least one record cluster, without its records. If a class had none, it would get a new one, perhaps with
-    # the id of an excluded record cluster.
-    survey.classes = [
-        copy_class_with_clusters(
-            definition,
-            [
-                cluster
-                for cluster in definition.cluster_ids
-                if definition.name in selected_classes and cluster not in excluded_clusters
-            ]
-            or definition.cluster_ids[:1],
-        )
-        for definition in survey.classes
-        if definition.name in needed_classes
-    ]
+        survey.notes.append(f"these superclasses are imported without their records: {', '.join(ancestors_only)}")
+
+    kept_classes = []
+    for definition in survey.classes:
+        if definition.name not in needed_classes:
+            continue
+        cluster_ids: list[int] = []
+        if definition.name in selected_classes:
+            cluster_ids = [cluster for cluster in definition.cluster_ids if cluster not in excluded_clusters]
+        # Keep at least one record cluster. A class without any would get a new one, which might reuse an excluded id.
+        kept_classes.append(copy_class_with_clusters(definition, cluster_ids or definition.cluster_ids[:1]))
+    survey.classes = kept_classes
+
     owned = {cluster for definition in survey.classes for cluster in definition.cluster_ids}
     survey.counts |= dict.fromkeys(excluded_clusters & owned, 0)
     survey.emptied_clusters |= excluded_clusters & owned

@@ -1,4 +1,4 @@
-"""Compare documents and schemas, and give the path of each difference."""
+"""Compares documents and schemas, and reports the path of each difference."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ AnyRecord = TypeVar("AnyRecord")
 _MAX_VALUE_CHARS = 80
 _SET_TYPE_CODES = frozenset("ne")
 _BAG_TYPE_CODE = "g"
-# Fields that are not content: counts, and the numbers that a store gives its indexes.
+# Bookkeeping that is not compared: counters, and the ids that a store assigns to its indexes.
 _IGNORED_FIELDS = {"RecordCluster": ("records", "next_position"), "IndexDefinition": ("id",)}
 
 
@@ -27,8 +27,8 @@ _IGNORED_FIELDS = {"RecordCluster": ("records", "next_position"), "IndexDefiniti
 class Difference:
     """One difference between two databases.
 
-    `left` and `right` are JSON text. The type code of `@fieldTypes` follows, if there is one: `7 (l)`. None: the value
-    is missing on this side.
+    `left` and `right` are JSON text, followed by the type code from `@fieldTypes` if there is one, as in `7 (l)`.
+    None means that the value is missing on that side.
     """
 
     # record, cluster, class, index, ...
@@ -43,7 +43,8 @@ class Difference:
     def __str__(self) -> str:
         subject = f"{self.kind} {self.name}"
         if not self.path and (self.left is None or self.right is None):
-            return f"{subject} is only on the {'right' if self.left is None else 'left'}"
+            side = "right" if self.left is None else "left"
+            return f"{subject} is only on the {side}"
         return f"{subject}: {self.path}: {_truncate_value(self.left)} | {_truncate_value(self.right)}"
 
 
@@ -56,7 +57,7 @@ def _truncate_value(text: str | None) -> str:
 def pair_records(
     left: Iterator[AnyRecord], right: Iterator[AnyRecord], get_rid: Callable[[AnyRecord], tuple[int, int]]
 ) -> Iterator[tuple[AnyRecord | None, AnyRecord | None]]:
-    """Yield the records of two sides that are sorted by id. Records with the same id are a pair."""
+    """Merge-join two record streams that are sorted by id. A record without a match is paired with None."""
     left_record = next(left, None)
     right_record = next(right, None)
     while left_record is not None or right_record is not None:
@@ -75,13 +76,14 @@ def pair_records(
 def diff_documents(rid: str, left: bytes, right: bytes, *, bag_order: bool = True) -> Iterator[Difference]:
     """Yield the differences between two bodies of a document.
 
-    Numbers are compared by their digits, and sets without order. The order of fields is ignored. Without
-    `bag_order`, so is the order of the links in a bag.
+    Numbers are compared by their digits. The order of fields and of set items is ignored. If `bag_order` is False,
+    the order of the links in a link bag is ignored too.
     """
     if left == right:
         return
     unordered = _SET_TYPE_CODES if bag_order else _SET_TYPE_CODES | {_BAG_TYPE_CODE}
-    left_tree, right_tree = (_build_typed_tree(parse_json(body), unordered=unordered) for body in (left, right))
+    left_tree = _build_typed_tree(parse_json(left), unordered=unordered)
+    right_tree = _build_typed_tree(parse_json(right), unordered=unordered)
     for path, left_text, right_text in _diff_typed_values(left_tree, right_tree, ""):
         yield Difference("record", rid, path, left_text, right_text)
 
@@ -94,13 +96,14 @@ def diff_schemas(left: Database, right: Database) -> Iterator[Difference]:
             yield from _diff_definitions(kind, name, left_by_name.get(name), right_by_kind[kind].get(name))
     for section in sorted(left.preserved.keys() | right.preserved.keys()):
         if section == "brokenRids" or section.startswith("section:"):
-            contents = ({"content": _decode_preserved_section(side, section)} for side in (left, right))
-            yield from _diff_definitions("section", section.removeprefix("section:"), *contents)
+            left_content = {"content": _decode_preserved_section(left, section)}
+            right_content = {"content": _decode_preserved_section(right, section)}
+            yield from _diff_definitions("section", section.removeprefix("section:"), left_content, right_content)
 
 
 def _group_definitions(database: Database) -> dict[str, dict[str, object]]:
     """Return the definitions of a database as plain dicts, by kind and name."""
-    # An export always contains the engine's own record clusters, because OrientDB needs them. A database may lack them.
+    # Ignore OrientDB's internal record clusters, which every export contains but a database may not.
     clusters = (cluster for cluster in database.clusters if cluster.name not in ENGINE_CLUSTERS)
     manual_indexes = _decode_preserved_section(database, "manualIndexes") or []
     return {
@@ -112,12 +115,14 @@ def _group_definitions(database: Database) -> dict[str, dict[str, object]]:
 
 
 def _diff_definitions(kind: str, name: str, left: object, right: object) -> Iterator[Difference]:
-    """Yield the differences between two definitions. None: that side lacks it."""
-    left_json, right_json = (b"" if side is None else msgspec.json.encode(side) for side in (left, right))
+    """Yield the differences between two definitions. Pass None for a side on which the definition is missing."""
+    left_json = b"" if left is None else msgspec.json.encode(left)
+    right_json = b"" if right is None else msgspec.json.encode(right)
     if not left_json or not right_json:
         yield Difference(kind, name, "", left_json.decode() or None, right_json.decode() or None)
         return
-    left_tree, right_tree = (_build_typed_tree(parse_json(text), is_record=False) for text in (left_json, right_json))
+    left_tree = _build_typed_tree(parse_json(left_json), is_record=False)
+    right_tree = _build_typed_tree(parse_json(right_json), is_record=False)
     for path, left_text, right_text in _diff_typed_values(left_tree, right_tree, ""):
         yield Difference(kind, name, path, left_text, right_text)
 
@@ -128,9 +133,10 @@ def _decode_preserved_section(database: Database, section: str) -> Any:
 
 
 def _to_normalized_dict(message: Any) -> dict[str, Any]:
+    """Convert a record cluster, class or index message to a dict, such that equivalent definitions compare equal."""
     copy = type(message)()
     copy.CopyFrom(message)
-    # Newer engines always write these defaults; old engines left them out.
+    # Newer OrientDB versions always write these defaults, but older versions omit them.
     if isinstance(copy, ClassDefinition):
         copy.cluster_selection = copy.cluster_selection or "round-robin"
         for prop in copy.properties:
@@ -138,11 +144,12 @@ def _to_normalized_dict(message: Any) -> dict[str, Any]:
     elif isinstance(copy, IndexDefinition):
         for index_field in copy.fields:
             index_field.collate = index_field.collate or "default"
+
     fields: dict[str, Any] = MessageToDict(copy, preserving_proto_field_name=True)
     for name in _IGNORED_FIELDS.get(copy.DESCRIPTOR.name, ()):
         fields.pop(name, None)
     if "properties" in fields:
-        # In some engines, the order comes from a hash table.
+        # Key the properties by name, because some OrientDB versions write them in hash table order.
         fields["properties"] = {property_json["name"]: property_json for property_json in fields["properties"]}
     if isinstance(copy, IndexDefinition) and copy.metadata:
         fields["metadata"] = msgspec.json.decode(copy.metadata)
@@ -151,7 +158,7 @@ def _to_normalized_dict(message: Any) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class _TypedValue:
-    """A value with its type code: fields as a dict, items as a list or a sorted tuple, other values as JSON text."""
+    """A value and its type code. An object is stored as a dict, a set as a sorted tuple, and a scalar as JSON."""
 
     value: dict[str, _TypedValue] | list[_TypedValue] | tuple[_TypedValue, ...] | str
     code: str = ""
@@ -168,41 +175,52 @@ class _TypedValue:
 def _build_typed_tree(
     value: Any, type_code: str = "", *, is_record: bool = True, unordered: frozenset[str] = _SET_TYPE_CODES
 ) -> _TypedValue:
-    """Convert the result of `parse_json` into a tree in which each value has its type. Only records have types."""
+    """Convert the result of `parse_json` into a comparable tree in which each value carries its type code.
+
+    Type codes come from `@fieldTypes`, which is interpreted only if `is_record` is set. Arrays whose type code is in
+    `unordered` are sorted, so that their order does not affect the comparison.
+    """
     if isinstance(value, JsonPairs):
         values_by_name: dict[str, Any] = dict(value)
-        codes, shapes = parse_field_types(
-            str(values_by_name.pop("@fieldTypes", "")) if is_record else "", values_by_name
-        )
+        field_types = str(values_by_name.pop("@fieldTypes", "")) if is_record else ""
+        codes, shapes = parse_field_types(field_types, values_by_name)
         fields = {
             name: _build_typed_tree(item, codes.pop(name, ""), is_record=is_record, unordered=unordered)
             for name, item in values_by_name.items()
         }
-        # A type code without a field has no effect, but a faithful copy has it too.
-        fields |= {f"@fieldTypes.{name}": _TypedValue(kind) for name, kind in codes.items()}
+        # The remaining codes have no field, and so no effect. Compare them anyway, because an exact copy keeps them.
+        fields |= {f"@fieldTypes.{name}": _TypedValue(code) for name, code in codes.items()}
         fields |= {f"@shapes.{name}": _TypedValue(shape) for name, shape in shapes.items()}
         return _TypedValue(fields, type_code)
     if isinstance(value, list):
         items = [_build_typed_tree(item, is_record=is_record, unordered=unordered) for item in value]
-        return _TypedValue(tuple(sorted(items, key=repr)) if type_code in unordered else items, type_code)
+        if type_code in unordered:
+            return _TypedValue(tuple(sorted(items, key=repr)), type_code)
+        return _TypedValue(items, type_code)
     return _TypedValue(str(format_json(value)), type_code)
 
 
 def _diff_typed_values(
     left: _TypedValue | None, right: _TypedValue | None, path: str
 ) -> Iterator[tuple[str, str | None, str | None]]:
+    """Yield (path, left text, right text) for each difference between two values. None means a missing value.
+
+    Objects and equally long lists are compared item by item if their types match. Anything else differs as a whole.
+    """
     if left == right:
         return
     if left and right and left.code == right.code:
         match left.value, right.value:
             case dict() as left_items, dict() as right_items:
                 for name in sorted(left_items.keys() | right_items.keys()):
-                    yield from _diff_typed_values(
-                        left_items.get(name), right_items.get(name), f"{path}.{name}" if path else name
-                    )
+                    field_path = f"{path}.{name}" if path else name
+                    yield from _diff_typed_values(left_items.get(name), right_items.get(name), field_path)
                 return
             case list() as left_items, list() as right_items if len(left_items) == len(right_items):
                 for index, (left_item, right_item) in enumerate(zip(left_items, right_items, strict=True)):
                     yield from _diff_typed_values(left_item, right_item, f"{path}[{index}]")
                 return
-    yield path, None if left is None else str(left), None if right is None else str(right)
+
+    left_text = None if left is None else str(left)
+    right_text = None if right is None else str(right)
+    yield path, left_text, right_text

@@ -1,4 +1,4 @@
-"""Find the links of documents: count the dangling ones, and change those whose targets get new ids."""
+"""Finds the links in documents, in order to count dangling links and to translate links to new record ids."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from quiesce_core._native import remove_invalid_keys
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 
 MAX_LISTED = 1_000
-# The numbers are bounded, because `int` refuses very long ones.
+# The number of digits is limited, because `int` rejects very long numbers.
 _RID = re.compile(r"#(-?[0-9]{1,100}):(-?[0-9]{1,100})")
 _QUOTED_RID = re.compile(f'"{_RID.pattern}"'.encode())
-# An escape for a character of a record id. The bytes of the id are not visible then.
+# A JSON escape that could hide a character of a record id from _QUOTED_RID.
 _ESCAPED_RID_CHARACTER = re.compile(rb"\\u00[23]")
 # Without the hook, a decimal such as 1e999 would be an error.
 _decode_fields = msgspec.json.Decoder(dict[str, Any], float_hook=float).decode
 _LINK_CODES = frozenset("xnzmg")
 _LINK_TYPES = frozenset({"LINK", "LINKLIST", "LINKSET", "LINKMAP", "LINKBAG"})
-# Marks a document with shapes: the sum stays negative, however many links are added.
+# The link count of a document with shapes. It is so low that any sum that includes it stays negative.
 _HAS_SHAPES_SENTINEL = -(1 << 40)
 Rid = tuple[int, int]
-# Takes the path of a link and its text. Returns the new text.
+# Takes a link's path and target, and returns the new target.
 LinkVisitor = Callable[[str, str], str]
 
 
@@ -49,9 +49,9 @@ class DanglingLink:
 class LinkWalker:
     """Visits every link of a document: each value that has a link type in the schema or in `@fieldTypes`.
 
-    An import first adds the types that old exports lack: quiesce_core.orientdb.links.
+    An import first adds the type codes that are missing from old exports; see quiesce_core.orientdb.links.
 
-    Args (of the constructor):
+    Attributes:
         types: property types by class and name, including inherited ones; see `collect_property_types`.
     """
 
@@ -76,9 +76,9 @@ class LinkWalker:
         return new_fields
 
     def count_document_links(self, fields: dict[str, Any]) -> int:
-        """Return the number of links of a document that look like record ids. The document is parsed as ordinary JSON.
+        """Count the record ids in the link fields of a document that was decoded as plain JSON.
 
-        The result is negative if the document has shapes, because this method does not read them.
+        The result is negative if the document has shapes (item types of collections), which this method cannot handle.
         """
         codes, shapes = parse_field_types(fields.get("@fieldTypes", ""), fields)
         if shapes:
@@ -96,11 +96,9 @@ class LinkWalker:
 
     def _count_embedded_links(self, value: Any) -> int:
         if isinstance(value, dict):
-            return (
-                self.count_document_links(value)
-                if "@type" in value
-                else sum(map(self._count_embedded_links, value.values()))
-            )
+            if "@type" in value:
+                return self.count_document_links(value)
+            return sum(map(self._count_embedded_links, value.values()))
         return sum(map(self._count_embedded_links, value)) if isinstance(value, list) else 0
 
     def _visit_links_by_shape(self, value: Any, shape: Shape, visit: LinkVisitor, path: str) -> Any:
@@ -132,7 +130,7 @@ class LinkWalker:
 
 def _count_links(value: Any) -> int:
     if isinstance(value, str):
-        return _RID.fullmatch(value) is not None
+        return 1 if _RID.fullmatch(value) else 0
     if isinstance(value, list):
         return sum(map(_count_links, value))
     return sum(map(_count_links, value.values())) if isinstance(value, dict) else 0
@@ -150,27 +148,32 @@ def _visit_links(value: Any, visit: LinkVisitor, path: str) -> Any:
 
 @dataclass(slots=True)
 class LinkChecker:
-    """Checks every link of the given records.
+    """Checks that link targets exist, collects statistics, and optionally translates links to new record ids.
 
-    Args (of the constructor):
-        record_exists: whether a record with this id exists.
+    Attributes:
+        record_exists: returns whether a record id exists.
         walker: finds the links.
-        map_rid: returns the new id of a record. None: no id changes.
+        map_rid: returns the new id of a record, or is None if no ids change.
     """
 
     record_exists: Callable[[Rid], bool]
     walker: LinkWalker
     map_rid: Callable[[Rid], Rid] | None = None
-    # Texts that look like record ids of existing records, and links to missing records.
+    # The number of strings that match the id of an existing record.
     resolved: int = 0
+    # The number of links to missing records.
     dangling: int = 0
     # The first MAX_LISTED dangling links.
     dangling_listed: list[DanglingLink] = field(default_factory=list)
-    # The greatest position that a dangling link names, by cluster id.
+    # The highest position in any dangling link, by record cluster id.
     max_dangling_positions: dict[int, int] = field(default_factory=dict)
 
     def check_document(self, body: bytes, rid: str = "") -> bytes:
-        """Check the links of a document, and return its body with the new ids. `rid` names it in `dangling_listed`."""
+        """Count a document's resolved and dangling links, and return its body with the links translated by `map_rid`.
+
+        To avoid parsing, this first searches the bytes for "candidates": strings that look like record ids. `rid`
+        identifies the document in `dangling_listed`.
+        """
         candidates: list[tuple[bytes, bytes]] = _QUOTED_RID.findall(body)
         has_missing_target = False
         for cluster, position in candidates:
@@ -178,13 +181,15 @@ class LinkChecker:
                 self.resolved += 1
             else:
                 has_missing_target = True
-        escaped = b"\\u00" in body and _ESCAPED_RID_CHARACTER.search(body) is not None
-        all_resolved = candidates and not has_missing_target and not escaped
+        may_have_escaped_ids = b"\\u00" in body and _ESCAPED_RID_CHARACTER.search(body) is not None
+
+        all_resolved = candidates and not has_missing_target and not may_have_escaped_ids
         if all_resolved and self.map_rid and self.walker.count_document_links(_decode_fields(body)) == len(candidates):
-            # Every text that looks like a record id is a link, so the ids can be replaced in the bytes.
+            # Every candidate is a link, so the ids can be replaced directly in the bytes.
             return _QUOTED_RID.sub(self._remap_rid_match, body)
-        if has_missing_target or escaped or (candidates and self.map_rid):
-            # Only the types of the fields show whether such a text is a link, so the document must be parsed.
+
+        if has_missing_target or may_have_escaped_ids or (candidates and self.map_rid):
+            # Only the field types show whether a candidate is really a link, so the document must be parsed.
             # A restore drill also checks stored records, which may have invalid keys.
             stored_fields = parse_json(remove_invalid_keys(body))
             fields = self.walker.visit_document_links(stored_fields, partial(self._check_link, rid))
@@ -196,13 +201,14 @@ class LinkChecker:
         return b'"#%d:%d"' % self.map_rid((int(match[1]), int(match[2])))
 
     def remap_rid_text(self, text: str) -> str:
-        """Return the text of a record id after the import."""
+        """Translate a record id with `map_rid`. Any other string is returned unchanged."""
         match = _RID.fullmatch(text)
         if not match or not self.map_rid:
             return text
         return "#{}:{}".format(*self.map_rid((int(match[1]), int(match[2]))))
 
     def _check_link(self, owner: str, field_path: str, target: str) -> str:
+        """Count a link of record `owner` if it is dangling, and return its translated target."""
         match = _RID.fullmatch(target)
         if not match:
             return target
@@ -212,14 +218,15 @@ class LinkChecker:
             if len(self.dangling_listed) < MAX_LISTED:
                 self.dangling_listed.append(DanglingLink(owner, field_path, target))
             if min(rid) >= 0:
-                self.max_dangling_positions[rid[0]] = max(self.max_dangling_positions.get(rid[0], 0), rid[1])
+                cluster, position = rid
+                self.max_dangling_positions[cluster] = max(self.max_dangling_positions.get(cluster, 0), position)
         return "#{}:{}".format(*self.map_rid(rid)) if self.map_rid else target
 
 
 def collect_property_types(classes: Iterable[ClassDefinition]) -> dict[str, dict[str, str]]:
     """Return the property types by class and name, including inherited ones.
 
-    A collection that is declared to contain links has the matching link type, such as LINKLIST for EMBEDDEDLIST.
+    A collection whose declared item type is LINK gets the matching link type: EMBEDDEDLIST becomes LINKLIST.
     """
     schema = Schema(Database(classes=classes))
     return {

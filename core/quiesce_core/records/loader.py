@@ -1,6 +1,6 @@
-"""The bulk loader of imports, merges and recoveries. Records keep their ids and versions.
+"""The bulk loader for imports, merges and recoveries. It writes records with given ids and versions.
 
-The nodes accept this only for hidden databases and record clusters. The caller creates and publishes those.
+The nodes accept such writes only for hidden databases and record clusters, which the caller creates and publishes.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ BATCH_BYTES = MEBIBYTE
 # Enough to keep the leader's disk and two followers busy. Each batch needs memory on both sides.
 BATCHES_IN_FLIGHT = 8
 WRITE_TIMEOUT_S = 60.0
-# A write that takes longer has waited for other writes. The leader throttles a user whose writes take about so long.
+# A slower write must have been queued behind others. The leader starts to throttle a user at about this latency.
 _SLOW_WRITE_S = 2.0
 
-# Record cluster, position, version, kind and body. A tuple, because a `Record` takes longer to create than to load.
+# (record cluster, position, version, kind, body). A plain tuple, because creating a `Record` would dominate the load.
 RecordTuple: TypeAlias = tuple[int, int, int, RecordKind.ValueType, bytes, *tuple[Any, ...]]
 _BODY: Final = 4
 
@@ -40,26 +40,26 @@ async def load_records(
     ordered: bool,
     read_in_thread: bool = False,
 ) -> None:
-    """Write records in batches, several at a time.
+    """Write records in concurrent batches, reducing the concurrency while the cluster is slow.
 
-    A slow cluster gets fewer batches at a time. It refuses those that wait too long, and a refused batch starts again
-    behind the others. With a fixed number of batches, one of them could be refused until its timeout.
+    A busy cluster rejects batches that wait too long, and a retried batch goes to the back of the queue. With a fixed
+    concurrency, one batch could therefore keep being rejected until it times out.
 
     Args:
-        client: the client of the cluster.
+        client: a client connected to the cluster.
         database: the name of the database.
         records: the records, with their final ids.
-        on_progress: gets the number of records that are written so far.
-        ordered: write one batch at a time. In a DICTIONARY index, the last record that is written owns a key.
-        read_in_thread: `records` may wait for a repository, and must not block the event loop.
+        on_progress: called with the number of records written so far.
+        ordered: write one batch at a time. A DICTIONARY index needs this, because the last record with a key wins.
+        read_in_thread: iterate `records` in a thread, because it may block while reading a repository.
 
     Raises:
-        DuplicateKey, ...: the answer of the cluster. Other batches may have been written.
+        DuplicateKey, ...: the cluster rejected a batch. Other batches may have been written.
     """
     writes: set[asyncio.Task[None]] = set()
     written_count = 0
     max_window = 1 if ordered else BATCHES_IN_FLIGHT
-    # The number of batches in flight follows the rule of TCP: additive increase, multiplicative decrease.
+    # The limit on batches in flight. Like TCP's congestion window, it grows additively and shrinks multiplicatively.
     window = max_window
     clock = asyncio.get_running_loop().time
 
@@ -74,7 +74,10 @@ async def load_records(
 
     batches = _split_into_batches(records)
     try:
-        while batch := await asyncio.to_thread(next, batches, None) if read_in_thread else next(batches, None):
+        while True:
+            batch = await asyncio.to_thread(next, batches, None) if read_in_thread else next(batches, None)
+            if not batch:
+                break
             while len(writes) >= window:
                 await _wait_for_writes(writes, len(writes) - 1)
             writes.add(asyncio.create_task(write_and_report(batch)))
@@ -113,7 +116,7 @@ def _split_into_batches(records: Iterable[RecordTuple]) -> Iterator[list[RecordT
 
 
 async def _write_batch(client: AsyncClient, database: str, records: Sequence[RecordTuple]) -> None:
-    """Write records in their order. If they are above the budget of one write, use several."""
+    """Write records in order. If the cluster rejects a write as too large, halve the write size and retry."""
     done = 0
     count = len(records)
     while part := records[done : done + count]:

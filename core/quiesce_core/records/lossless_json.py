@@ -1,4 +1,4 @@
-"""Parse and write the body of a record without losing a digit, the order of its keys, or a repeated key."""
+"""Lossless JSON for record bodies. Parsing preserves every digit, the order of keys, and repeated keys."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import json
 import re
 from typing import Any
 
-# The characters that need an escape. OrientDB's importer reads only `\"`, `\\` and `\uXXXX` reliably. It does not know
-# `\b`, and takes `\u0022` for the end of the string.
+# The characters that must be escaped. OrientDB's importer reads only `\"`, `\\` and `\uXXXX` reliably: it does not
+# support `\b`, and mistakes `\u0022` for the end of the string.
 _NEEDS_ESCAPE = re.compile(r"[^ !#-\[\]-~]")
 _LITERALS = {None: "null", True: "true", False: "false"}
 
@@ -25,7 +25,7 @@ class JsonConstant(str):
 
 
 class JsonPairs(list[tuple[str, Any]]):
-    """The keys and values of an object in their order, with repeated keys."""
+    """A JSON object as an ordered list of (key, value) pairs, in which keys may repeat."""
 
     __slots__ = ()
 
@@ -44,23 +44,19 @@ def parse_json(text: bytes) -> Any:
 
 
 def format_json(value: Any) -> str:
-    """Return the JSON text of a result of `parse_json`: compact and ASCII.
+    """Serialize a result of `parse_json` as compact ASCII JSON.
 
-    In each object, @fieldTypes occurs once, as the last key. A JsonConstant becomes a string, because JSON does not
-    allow it without quotes.
+    Repeated `@fieldTypes` keys in an object are merged into one, which is written last. A JsonConstant (NaN or
+    infinity) becomes a string, because JSON does not allow it without quotes.
     """
     if isinstance(value, JsonNumber):
         return value
     if isinstance(value, str):
         return quote_json_string(value)
     if isinstance(value, JsonPairs):
-        return (
-            "{"
-            + ",".join(
-                f"{quote_json_string(key)}:{format_json(item)}" for key, item in merge_repeated_field_types(value)
-            )
-            + "}"
-        )
+        pairs = merge_repeated_field_types(value)
+        members = (f"{quote_json_string(key)}:{format_json(item)}" for key, item in pairs)
+        return "{" + ",".join(members) + "}"
     if isinstance(value, list):
         return "[" + ",".join(map(format_json, value)) + "]"
     return _LITERALS[value]
@@ -79,8 +75,11 @@ def escape_character(match: re.Match[str]) -> str:
     code = ord(character)
     if code < 0x10000:
         return f"\\u{code:04x}"
+    # A character outside the Basic Multilingual Plane is written as a UTF-16 surrogate pair.
     code -= 0x10000
-    return f"\\u{0xD800 + (code >> 10):04x}\\u{0xDC00 + (code & 0x3FF):04x}"
+    high_surrogate = 0xD800 + (code >> 10)
+    low_surrogate = 0xDC00 + (code & 0x3FF)
+    return f"\\u{high_surrogate:04x}\\u{low_surrogate:04x}"
 
 
 def merge_repeated_field_types(fields: JsonPairs) -> JsonPairs:
@@ -93,7 +92,7 @@ def merge_repeated_field_types(fields: JsonPairs) -> JsonPairs:
 
 
 def merge_field_types(type_lists: list[str]) -> str:
-    """Return the union of several `name=code` lists: the last list, then the names that only earlier lists contain."""
+    """Merge several comma-separated `name=code` lists. If a name occurs in more than one, the latest list wins."""
     merged = list(filter(None, type_lists[-1].split(",")))
     # The name may be empty. An entry without a code has no effect.
     typed_names = {entry.rpartition("=")[0] for entry in merged if "=" in entry}

@@ -1,6 +1,6 @@
-"""The source of an export: one consistent scan, of the cluster or of a recovery point.
+"""Feeds an export from a single consistent scan of either the live cluster or a recovery point.
 
-Its messages stay serialized, because native code formats their records.
+The scan's messages stay serialized, because native code formats their records.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quiesce.v1.records_pb2 import ScanResponse
 
 Writer = TypeVar("Writer")
 
-# A broken scan cannot continue on another node, because it would see a different state. The export starts again.
+# An interrupted scan cannot resume on another node, where it would see a different state, so the export starts over.
 MAX_ATTEMPTS = 3
 
 
@@ -28,9 +28,10 @@ class ExportClient(Protocol):
 
 
 class PointExportClient:
-    """Offers a database at a recovery point to an export.
+    """An `ExportClient` that reads a database at a recovery point.
 
-    `log_index` is the last log entry that it has. With `cluster_ids`, only these record clusters are read.
+    `log_index` is the last log entry that the recovery point includes. `cluster_ids` optionally limits the scan to
+    the given record clusters.
     """
 
     def __init__(self, database: PointDatabase, log_index: int, cluster_ids: Container[int] | None = None) -> None:
@@ -57,24 +58,33 @@ async def write_scan(
     write: Callable[[Writer, bytes], None],
     restart: Callable[[], bool] = lambda: True,
 ) -> Writer:
-    """Pass all messages of a scan to a writer, and return the writer.
+    """Scan a database and pass every message to a writer, starting over after a retryable error.
 
-    `begin` creates the writer from the first message, which has the schema. If the scan breaks, `restart` discards the
-    output, and a new writer gets a new scan. `restart` returns False if that is not possible.
+    Args:
+        client: the source of the scan.
+        database: the name of the database.
+        begin: creates a writer from a scan's first message, which contains the schema. Each attempt gets a new one.
+        write: passes a serialized message, including the first, to the writer.
+        restart: discards the output of a failed attempt. If it returns False, the scan is not retried.
+
+    Returns:
+        The writer of the attempt that succeeded.
     """
     for attempt in range(1, MAX_ATTEMPTS + 1):
         writer = None
         try:
-            # Otherwise the node continues to send until the garbage collector closes the scan.
+            # Close the scan explicitly, or the node keeps sending until the generator is garbage-collected.
             async with aclosing(client.scan_packed(database)) as messages:
                 async for message in messages:
-                    writer = writer or begin(ScanResponse.FromString(message))
+                    if not writer:
+                        writer = begin(ScanResponse.FromString(message))
                     write(writer, message)
             break
         except QuiesceError as error:
-            # The client has already repeated a scan that did not begin.
-            if not (error.retryable and writer and attempt < MAX_ATTEMPTS and restart()):
+            # Without a writer, the scan never started, and the client has already retried it.
+            may_retry = error.retryable and writer and attempt < MAX_ATTEMPTS
+            if not may_retry or not restart():
                 raise
     if writer is None:
-        raise QuiesceError(detail=f"the scan of `{database}` ended without its definition")
+        raise QuiesceError(detail=f"the scan of `{database}` ended without sending the database definition")
     return writer

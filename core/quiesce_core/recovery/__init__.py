@@ -1,17 +1,17 @@
-"""Recoveries: a database of a snapshot, or a part of one, is written into the running cluster.
+"""Recovery: writes a database, or a part of one, from a backup into the running cluster.
 
-There are three engines with the same signature: `database.py` for a whole database, `part.py` for classes and
-records, and `undo.py` for statements.
+There are three *engines* with the same signature: `database.py` recovers a whole database, `part.py` recovers classes
+and records, and `undo.py` reverts statements.
 
     async def recover_…(client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt)
         -> RecoveryReport
 
-An engine is a client of the cluster with the rights of a daemon. It runs in a child process of the coordinator, never
-in a daemon. The coordinator checks the rights of the user, and pins the snapshot.
+An engine is a cluster client with the rights of a daemon. It runs in a child process of the coordinator, never inside
+a daemon. The coordinator is responsible for checking the user's rights and for pinning the snapshot.
 
-An engine can be cancelled or killed at any point. Another attempt then runs the same request from the start, so an
-engine must accept what an earlier attempt has written.
+An engine can be cancelled or killed at any point. The next attempt then runs the same request from the start, so an
+engine must tolerate whatever an earlier attempt wrote.
 
-`diff.py` and `history.py` are no engines, and write nothing. One compares a snapshot with another one, or with the
-cluster. The other lists the statements and the versions in an archive.
+Two more entry points are read-only. `diff.py` compares a snapshot with another snapshot or with the live database,
+and `history.py` lists the statements and record versions in an archive.
 """

@@ -1,4 +1,4 @@
-"""What an engine knows of the job that runs it."""
+"""The interface between a recovery engine and the coordinator job that runs it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from quiesce.v1.recovery_job_pb2 import PartChanges
 
 @dataclass
 class RecoveryAttempt(ABC):
-    """One run of an engine. The coordinator's child implements it.
+    """One run of a recovery engine. The coordinator's child process implements this class.
 
     Attributes:
-        job_id: the same in all attempts of a job. Empty in a dry run.
-        number: 1, and one more after each takeover.
-        version_floor: a recovery in steps, or with `overwrite`, gives its records at least this version. So a run
-            that continues it can tell them from conflicts. 0: no unfinished run has begun to write.
-        start_index: the log index of that run's last read before its first write.
+        job_id: shared by all attempts of a job. Empty in a dry run.
+        number: starts at 1, and increases each time the job is taken over.
+        version_floor: the minimum version of the records that a recovery writes in steps or with `overwrite`. If
+            the run is interrupted, the next run uses it to distinguish recovered records from conflicts. It is 0
+            unless an unfinished run has started writing.
+        start_index: the log index of the unfinished run's last read before its first write.
     """
 
     job_id: str = ""
@@ -26,27 +27,27 @@ class RecoveryAttempt(ABC):
     start_index: int = 0
 
     async def save_start(self, version_floor: int, start_index: int) -> None:
-        """Set `version_floor` and `start_index`, also for later runs. Raises what `check_ownership` raises."""
+        """Save the starting point for this run and later runs. Raises the same errors as `check_ownership`."""
         self.version_floor = version_floor
         self.start_index = start_index
 
     @abstractmethod
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
-        """Report the step, and its progress in records. It is cheap, and any thread may call it.
+        """Report the current step and its progress in records. This is cheap, and may be called from any thread.
 
-        An attempt that reports no progress for some minutes is ended.
+        An attempt that reports no progress for several minutes is terminated.
         """
 
     @abstractmethod
     def report_changes(self, changes: PartChanges) -> None:
-        """Send changes of a dry run to the caller, at most 1 MiB at a time. Blocks while the caller does not read.
+        """Send up to 1 MiB of a dry run's planned changes to the caller. Blocks while the caller is not reading.
 
-        Only these messages may have values of records, because only callers with the right `read` get them.
+        Only these messages may contain record values, because only callers with the `read` right receive them.
         """
 
     @abstractmethod
     async def check_ownership(self) -> None:
-        """Check that this attempt may still change the cluster. Call it before each change that clients can see.
+        """Check that this attempt may still modify the cluster. Call it before each change that is visible to clients.
 
         Raises:
             QuiesceError: the job has ended, or a later attempt has taken it over.

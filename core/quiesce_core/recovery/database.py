@@ -1,9 +1,11 @@
-"""Recovers a whole database. It appears at once and complete, or not at all.
+"""Recovers a whole database into the running cluster. Clients see either the complete database or nothing.
 
-The records go into a hidden database, as in an import. One command then compares its counts and checksums with those
-of the snapshot, moves its next ids past the used ones, and gives it its name: see nodes/quiesce_node/state/recovery.py.
+As in an import, the records are loaded into a hidden database. A single command then *publishes* it: the nodes verify
+its record counts and checksums against the snapshot, advance its id counters past all ids used before, and give it
+its final name. See nodes/quiesce_node/state/recovery.py.
 
-The engine removes nothing after a failure, because it may be killed anyway. Its job does that: see `hidden.py`.
+The engine does not clean up after a failure, because it may be killed at any time anyway. The job drops the leftover
+database instead: see `hidden.py`.
 """
 
 from __future__ import annotations
@@ -43,20 +45,20 @@ from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import STORED_HEADER, KeyOwner, replace_versions
 
-# After `replace`, all records get one random version from this range: see docs/decisions/0115.
+# With `replace`, all records get one random version from this range, so that stale writes fail (docs/decisions/0115).
 _NEW_VERSIONS = range(1 << 28, 1 << 29)
 
 
 async def recover_database(
     client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
-    """Write a database of a recovery point into the cluster, or in a dry run only check that this is possible.
+    """Copy a database from a recovery point into the cluster. A dry run only checks that this is possible.
 
     Raises:
-        InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the cluster cannot take it.
-        UnknownDatabase, DatabaseIncomplete: the snapshot lacks the database, or has only a part of it.
-        DamagedObject, RecoveredDatabaseDiffers, and the errors of writes: the database stays hidden.
-        OutcomeUnknown: the database may be published.
+        InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the target name is invalid or in use.
+        UnknownDatabase, DatabaseIncomplete: the snapshot does not contain the database, or only a part of it.
+        DamagedObject, RecoveredDatabaseDiffers, and any write error: the database remains hidden.
+        OutcomeUnknown: the database may or may not have been published.
     """
     target = get_target_database(request)
     check_database_name(target)
@@ -66,11 +68,14 @@ async def recover_database(
         raise reasons.database_importing(database=target)
     if existing is not None and not request.replace:
         raise reasons.recovery_target_exists(database=target)
+
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     if not request.dry_run:
         await copy.fill_hidden_database()
         await copy.publish(is_own_lineage=Lineage.from_member_list(members).includes(point.manifest))
+        # Publishing renamed the replaced database, if there was one.
         existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
+
     report = build_report(target, copy.record_count, existing)
     unbuilt_indexes = point.manifest.source.unbuilt_indexes
     report.whole_database.missing_indexes.extend(
@@ -105,15 +110,15 @@ class _DatabaseCopy:
         self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
         self._dictionaries = [index for index in self._definition.indexes if _is_dictionary(index)]
         self._new_version = secrets.choice(_NEW_VERSIONS) if request.replace else None
-        # What the segments that were read so far contain, by record cluster.
+        # The record count and checksum of the segments read so far, by record cluster.
         self._tallies: dict[int, RecordTally] = {}
         self.record_count = count_records(self._definition)
 
     async def fill_hidden_database(self) -> None:
-        """Create the hidden database with the schema, the records and the owners of keys."""
+        """Create the hidden database, and load its schema, its records and the owners of its DICTIONARY keys."""
         self._attempt.report_progress("schema")
         await self._client.raw.create_database(self._hidden_name, importing=True, request_id=self._attempt.job_id)
-        # A takeover that this check misses will find the database, and drop it.
+        # If the job is taken over after this check, the new owner will find the database and drop it.
         await self._attempt.check_ownership()
         hit_failpoint("recovery.hidden")
         for changes in filter(None, self._build_schema_changes()):
@@ -127,7 +132,12 @@ class _DatabaseCopy:
         hit_failpoint("recovery.loaded")
 
     async def publish(self, *, is_own_lineage: bool) -> None:
-        """Let the nodes check the hidden database, and give it its name."""
+        """Ask the nodes to verify the hidden database, and to make it visible under the target name.
+
+        The request contains the expected record counts and checksums, and the ids that the source database had used.
+        `is_own_lineage` is true if the snapshot is an earlier state of this cluster. Otherwise its database id has
+        no meaning here, and is not sent.
+        """
         definition = self._definition
         target = get_target_database(self._request)
         source = UsedIds(
@@ -146,6 +156,7 @@ class _DatabaseCopy:
             request.tallies.add(
                 cluster=cluster.id, records=cluster.records, checksum=self._tallies[cluster.id].checksum
             )
+
         self._attempt.report_progress("publish")
         await self._attempt.check_ownership()
         hit_failpoint("recovery.publishing")
@@ -156,7 +167,7 @@ class _DatabaseCopy:
         hit_failpoint("recovery.published")
 
     def _build_schema_changes(self) -> list[list[SchemaChange]]:
-        """Return the changes that create the definition, in several requests, because each has a limit."""
+        """Return the changes that create the schema, split into several requests because each request is limited."""
         definition = self._definition
         return [
             [
@@ -172,7 +183,10 @@ class _DatabaseCopy:
         ]
 
     async def _load_records_before_indexes(self) -> None:
-        """Load again, and build the indexes in steps. Late indexes may give a record more keys than a write adds."""
+        """Drop the indexes, load the records again, and then build the indexes one by one.
+
+        Indexes that were created after a record can give it more keys than a single write is allowed to add.
+        """
         indexes = sorted(self._definition.indexes, key=lambda index: index.id)
         for index in indexes:
             await self._client.raw.alter_schema(self._hidden_name, [SchemaChange(drop_index=index.name)])
@@ -186,15 +200,15 @@ class _DatabaseCopy:
     async def _load_records(self) -> None:
         self._tallies = {cluster.id: RecordTally() for cluster in self._clusters}
         self._attempt.report_progress("load", 0, self.record_count)
-        # The owner pages expect that the record with the highest id has each DICTIONARY key.
         records = self._read_records(self._tallies)
+        # The owner pages assume that a DICTIONARY key initially belongs to the record with the highest id.
         ordered = bool(self._dictionaries)
         await load_records(
             self._client, self._hidden_name, records, self._report_loaded, ordered=ordered, read_in_thread=True
         )
 
     def _read_records(self, tallies: dict[int, RecordTally]) -> Iterator[RecordTuple]:
-        """Yield the records in the order of their ids, and add up their checksums."""
+        """Yield the records in id order, and accumulate their counts and checksums in `tallies`."""
         rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in tallies]
         for segment in self._point.read_segments(rows):
             cluster = segment.row.cluster
@@ -219,6 +233,7 @@ class _DatabaseCopy:
                 await self._send_key_owners(index.name, page[start : start + BATCH_RECORDS])
 
     async def _send_key_owners(self, index_name: str, owners: Sequence[KeyOwner]) -> None:
+        """Assign DICTIONARY keys to their records. A request that is too large is split in half."""
         request = SetKeyOwnersRequest(database=self._hidden_name, index_name=index_name)
         for key, rid in owners:
             owner = request.owners.add(key=key)
@@ -227,7 +242,8 @@ class _DatabaseCopy:
         try:
             await self._client.admin.set_key_owners(request)
         except BatchTooLarge:
-            if not (half := len(owners) // 2):
+            half = len(owners) // 2
+            if not half:
                 raise
             await self._send_key_owners(index_name, owners[:half])
             await self._send_key_owners(index_name, owners[half:])

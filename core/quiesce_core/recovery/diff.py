@@ -1,7 +1,8 @@
 """Compares a database at a recovery point with another recovery point, or with the live database.
 
-Records are paired by id. Versions do not count, so a recovered record equals its original. Both sides stream in the
-order of their ids, so the memory does not depend on the number of records.
+It serves `quiesce snapshots diff` and the web server. Records are matched by id. Versions are ignored, so that a
+recovered record equals its original. Both sides are streamed in id order, so memory use does not depend on the
+number of records.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ ChangeKind = Literal["added", "removed", "changed"]
 
 @dataclass(slots=True)
 class ClassCounts:
-    """The records of a class without its sub-classes: how many each side has, and how many differ.
+    """The record counts of one class, excluding its sub-classes: the total on each side, and the differences.
 
-    A record cluster without a class has the name `cluster:ID`.
+    A record cluster without a class is listed under the name `cluster:ID`.
     """
 
     name: str
@@ -46,7 +47,7 @@ class ClassCounts:
 
 
 class RecordDifference(NamedTuple):
-    """A record that differs. It is None on the side that lacks it."""
+    """A record that differs. `before` is None for an added record, and `after` is None for a removed one."""
 
     change: ChangeKind
     rid: RID
@@ -62,9 +63,8 @@ class RecordDifference(NamedTuple):
         if len(set(kinds)) > 1:
             return [Difference("record", rid, "@type", *(kind.name.lower() for kind in kinds))]
         if RecordKind.BLOB in kinds:
-            return [
-                Difference("record", rid, "value", *(f"{len(side.body)} bytes" if side else None for side in sides))
-            ]
+            sizes = (f"{len(side.body)} bytes" if side else None for side in sides)
+            return [Difference("record", rid, "value", *sizes)]
         before, after = (side.body if side else b"{}" for side in sides)
         return [field for field in diff_bodies(before, after, rid) if all(sides) or field.path != "@class"]
 
@@ -74,15 +74,15 @@ class DatabaseDiff:
 
     Attributes:
         schema: the record clusters, classes and indexes that differ.
-        counts: by class, in the order of the names. They are complete after `iter_records` has ended.
+        counts: the counts of each class, sorted by name. They are complete once `iter_records` is exhausted.
         is_same_database: both sides have the same database id. Otherwise equal record ids may be a coincidence.
     """
 
     def __init__(self, old_view: DatabaseView, new_view: DatabaseView | None, classes: Sequence[str] = ()) -> None:
-        """Compare two views. `new_view` is None if the cluster has no such database.
+        """Compare two views, optionally only in `classes`. `new_view` is None if the cluster has no such database.
 
         Raises:
-            UnknownClass: neither side has one of `classes`.
+            UnknownClass: one of `classes` exists on neither side.
         """
         self._views = old_view, new_view
         before, after = (Database() if view is None else view.schema.definition for view in self._views)
@@ -90,42 +90,49 @@ class DatabaseDiff:
             before, after = _select_classes((Schema(before), Schema(after)), classes)
         self.is_same_database = before.id == after.id
         self.schema = _compare_schemas(before, after)
-        self._owners = _name_cluster_owners(before), _name_cluster_owners(after)
-        names = {name for owners in self._owners for name in owners.values()}
+
+        self._old_owners = _map_clusters_to_classes(before)
+        self._new_owners = _map_clusters_to_classes(after)
+        names = {*self._old_owners.values(), *self._new_owners.values()}
         self.counts = {name: ClassCounts(name) for name in sorted(names, key=lambda name: (to_lower_case(name), name))}
         for cluster in before.clusters:
-            self.counts[self._owners[0][cluster.id]].before += cluster.records
+            self.counts[self._old_owners[cluster.id]].before += cluster.records
         for cluster in after.clusters:
-            self.counts[self._owners[1][cluster.id]].after += cluster.records
+            self.counts[self._new_owners[cluster.id]].after += cluster.records
 
     @property
     def total(self) -> int:
-        """The number of differences in the schema, and of the records that were found to differ so far."""
+        """The number of schema differences, plus the number of differing records found so far."""
         return len(self.schema) + sum(counts.differences for counts in self.counts.values())
 
     def iter_records(self) -> Iterator[RecordDifference]:
-        """Yield the records that differ in the order of their ids, and count them. Call it once."""
-        owners_before, owners_after = self._owners
+        """Yield the differing records in id order, and add them to `counts`. Call this only once."""
         old_records, new_records = map(chain.from_iterable, self._read_sides())
         for before, after in pair_records(old_records, new_records, attrgetter("rid")):
-            # A record cluster with the same id and another class has unrelated records.
-            if before and after and (name := owners_before[before.rid.cluster]) == owners_after[after.rid.cluster]:
+            # If the record cluster belongs to a different class on each side, records with the same id are unrelated.
+            if before and after and self._old_owners[before.rid.cluster] == self._new_owners[after.rid.cluster]:
                 if before.kind != after.kind or any(compare_fields(before, after)):
+                    name = self._old_owners[before.rid.cluster]
                     self.counts[name].changed += 1
                     yield RecordDifference("changed", before.rid, name, before, after)
                 continue
             if before:
-                self.counts[name := owners_before[before.rid.cluster]].removed += 1
+                name = self._old_owners[before.rid.cluster]
+                self.counts[name].removed += 1
                 yield RecordDifference("removed", before.rid, name, before, None)
             if after:
-                self.counts[name := owners_after[after.rid.cluster]].added += 1
+                name = self._new_owners[after.rid.cluster]
+                self.counts[name].added += 1
                 yield RecordDifference("added", after.rid, name, None, after)
 
     def _read_sides(self) -> tuple[Iterable[list[RawRecord]], Iterable[list[RawRecord]]]:
-        """Return the records to compare. Pages that are equal in two recovery points are not read."""
-        (old, new), (old_owners, new_owners) = self._views, self._owners
+        """Return the old and the new records in batches. Pages that two recovery points share are skipped."""
+        old, new = self._views
+        old_owners = self._old_owners
+        new_owners = self._new_owners
         if not (isinstance(old, PointView) and isinstance(new, PointView)):
             return old.scan_clusters(old_owners), () if new is None else new.scan_clusters(new_owners)
+
         shared_pages = set(old.list_pages()).intersection(new.list_pages())
         skipped = {page for page in shared_pages if old_owners.get(page.cluster) == new_owners.get(page.cluster)}
         return (
@@ -134,7 +141,7 @@ class DatabaseDiff:
         )
 
     def summarize(self) -> dict[str, Any]:
-        """Return the counts and the changes of the schema as JSON. Classes without records are left out."""
+        """Return the counts and the schema changes as a JSON object. Classes without records are omitted."""
         classes = [counts for counts in self.counts.values() if counts.before or counts.after]
         return {
             "equal": not self.total,
@@ -154,16 +161,18 @@ class DatabaseDiff:
 
 
 def field_to_json(difference: Difference) -> dict[str, str | None]:
-    """Return the path of a value, and both of its texts. None: that side has no such value."""
+    """Return a difference as a JSON object. `before` or `after` is None if the value is missing on that side."""
     return {"path": difference.path, "before": difference.left, "after": difference.right}
 
 
 def classify_difference(difference: Difference) -> ChangeKind:
-    """Return what has happened to the definition that a difference of the schema names."""
-    return "changed" if difference.path else "added" if difference.left is None else "removed"
+    """Return whether the class, index or record cluster of a schema difference was added, removed or changed."""
+    if difference.path:
+        return "changed"
+    return "added" if difference.left is None else "removed"
 
 
-def _name_cluster_owners(database: Database) -> dict[int, str]:
+def _map_clusters_to_classes(database: Database) -> dict[int, str]:
     classes = Schema(database).owners
     return {
         cluster.id: classes[cluster.id].name if cluster.id in classes else f"cluster:{cluster.id}"
@@ -172,12 +181,14 @@ def _name_cluster_owners(database: Database) -> dict[int, str]:
 
 
 def _select_classes(schemas: Sequence[Schema], classes: Sequence[str]) -> list[Database]:
-    """Return the definitions, reduced to some classes and to those that are their sub-classes on any side."""
+    """Return each schema's definition, reduced to `classes` and the sub-classes that they have in any schema."""
     selected: set[str] = set()
     for name in classes:
-        if not (names := {subclass for schema in schemas for subclass in schema.get_subclass_names(name)}):
+        names = {subclass for schema in schemas for subclass in schema.get_subclass_names(name)}
+        if not names:
             raise UnknownClass(class_name=name, database=schemas[0].name)
         selected |= names
+
     reduced = []
     for database in (schema.definition for schema in schemas):
         definitions = [definition for definition in database.classes if to_lower_case(definition.name) in selected]
@@ -189,14 +200,13 @@ def _select_classes(schemas: Sequence[Schema], classes: Sequence[str]) -> list[D
 
 
 def _compare_schemas(before: Database, after: Database) -> list[Difference]:
-    """Return the differences, without the record clusters that have come or gone with their class."""
+    """Return the schema differences, except record clusters that were added or removed together with their class."""
     differences = list(diff_schemas(before, after))
-    lone_classes = {change.name for change in differences if change.kind == "class" and not change.path}
-    implied_clusters = {
-        cluster.name
-        for database in (before, after)
-        for owners in [_name_cluster_owners(database)]
-        for cluster in database.clusters
-        if owners[cluster.id] in lone_classes
-    }
+    one_sided_classes = {change.name for change in differences if change.kind == "class" and not change.path}
+    implied_clusters: set[str] = set()
+    for database in (before, after):
+        owners = _map_clusters_to_classes(database)
+        for cluster in database.clusters:
+            if owners[cluster.id] in one_sided_classes:
+                implied_clusters.add(cluster.name)
     return [change for change in differences if change.kind != "cluster" or change.name not in implied_clusters]

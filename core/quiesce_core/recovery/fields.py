@@ -1,6 +1,7 @@
-"""The top-level fields of stored records: which of them differ, and how one record gets those of another. Pure.
+"""Compares and copies the top-level fields of stored records. This module does no I/O.
 
-Diff, recover and undo all ask `compare_fields` whether a field differs. Fields that are not replaced keep their bytes.
+Diff, recover and undo all use `compare_fields`, so they agree on whether a field differs. When some fields of a record
+are replaced, the other fields are preserved byte for byte.
 """
 
 from __future__ import annotations
@@ -21,28 +22,29 @@ from quiesce.v1.recovery_job_pb2 import PlannedRecord
 from quiesce_core.records.differences import Difference, diff_documents
 
 _FIELD_TYPES = "@fieldTypes"
-# A body may have these keys, and they mean nothing.
+# These keys may appear in a body, but have no meaning there.
 _IGNORED_KEYS = ("@type", "@version", "@rid")
-# The name of the only field of a blob.
+# A blob is treated as a record with a single field of this name.
 _BLOB_FIELD = "value"
-# A message shows so many fields of a record, and so many bytes of a name or a value.
+# The maximum number of fields that a message shows per record.
 _SHOWN_FIELDS = 20
+# Field names and values are truncated to this length.
 _SHOWN_BYTES = 120
-# So much of what two values have in common is shown on each side of their difference.
+# The amount of unchanged text to show before and after a difference.
 _CONTEXT_BYTES = 16
 _ELLIPSIS = "…".encode()
 _decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class StoredField(NamedTuple):
-    """A value as JSON, and its entries in `@fieldTypes` without its name, such as `=c`."""
+    """A field's JSON value, and its `@fieldTypes` entries without the field name, such as `=c`."""
 
     value: bytes
     types: tuple[str, ...] = ()
 
 
 class FieldDifference(NamedTuple):
-    """A field with two values, as JSON for people. Empty: the field is missing."""
+    """A field's old and new value, as JSON for display. A value is empty if the field is missing."""
 
     name: str
     before: bytes
@@ -59,14 +61,16 @@ def read_fields(record: RawRecord | None) -> dict[str, StoredField]:
 
 
 def split_body(body: bytes) -> dict[str, StoredField]:
-    """Return the fields of a document."""
+    """Split a document body into its fields, each with its `@fieldTypes` entries."""
     values = _decode_raw_fields(body)
-    entries = msgspec.json.decode(values.pop(_FIELD_TYPES, b"null"))
+    field_types = msgspec.json.decode(values.pop(_FIELD_TYPES, b"null"))
+    entries = field_types.split(",") if isinstance(field_types, str) else ()
     types: dict[str, tuple[str, ...]] = {}
-    for entry in entries.split(",") if isinstance(entries, str) else ():
+    for entry in entries:
         name, separator, _ = entry.partition(SHAPE_SEPARATOR)
-        # In exports up to 1.7, names may contain `=`.
-        name = name if separator and name in values else entry.rpartition("=")[0]
+        if not separator or name not in values:
+            # Split at the last `=`, because names may contain `=` in exports of OrientDB 1.7 and earlier.
+            name = entry.rpartition("=")[0]
         types[name] = (*types.get(name, ()), entry[len(name) :])
     return {
         name: StoredField(bytes(value), types.get(name, ()))
@@ -84,13 +88,13 @@ def join_fields(fields: Mapping[str, StoredField]) -> bytes:
 
 
 def copy_fields(record: RawRecord, source: RawRecord, names: Collection[str]) -> RawRecord:
-    """Return a record with some fields as in another state of it. Those that `source` lacks are removed."""
+    """Return `record` with the named fields copied from `source`. Fields missing from `source` are removed."""
     source_fields = read_fields(source) if names else {}
     return replace_fields(record, {name: source_fields.get(name) for name in names})
 
 
 def replace_fields(record: RawRecord, values: Mapping[str, StoredField | None]) -> RawRecord:
-    """Return a record with other values of some fields. None removes a field."""
+    """Return `record` with the given field values, or the same object if there are none. None removes a field."""
     if not values:
         return record
     fields = {name: field for name, field in {**read_fields(record), **values}.items() if field is not None}
@@ -102,29 +106,33 @@ def replace_fields(record: RawRecord, values: Mapping[str, StoredField | None]) 
 def compare_fields(
     before: RawRecord | None, after: RawRecord | None, names: Collection[str] | None = None
 ) -> Iterator[FieldDifference]:
-    """Yield each field, or each of `names`, whose value or type differs. None is a missing record."""
+    """Yield the fields whose value or type differs, optionally only among `names`. Pass None for a missing record."""
     if before is not None and after is not None and before.body == after.body:
         return
     old_fields = read_fields(before)
     new_fields = read_fields(after)
-    for name in {**new_fields, **old_fields} if names is None else names:
+    if names is None:
+        names = {**new_fields, **old_fields}
+    for name in names:
         old = old_fields.get(name)
         new = new_fields.get(name)
-        if old != new and (old is None or new is None or _has_other_value(old, new)):
+        if old != new and (old is None or new is None or _differ_in_value(old, new)):
             yield FieldDifference(name, _format_value(old, new), _format_value(new, old))
 
 
 def _format_value(field: StoredField | None, other: StoredField | None) -> bytes:
-    """Return a value as JSON. It is followed by its type if only that tells it from the other value."""
+    """Return a value as JSON. Its type is appended if nothing else distinguishes it from `other`."""
     if field is None:
         return b""
-    shows_type = field.types and other is not None and field.value == other.value
-    return field.value + (f" (type {','.join(field.types).lstrip('=')})".encode() if shows_type else b"")
+    if field.types and other is not None and field.value == other.value:
+        type_codes = ",".join(field.types).lstrip("=")
+        return field.value + f" (type {type_codes})".encode()
+    return field.value
 
 
 def add_field_changes(message: PlannedRecord | RecordVersion, differences: Iterable[FieldDifference]) -> None:
-    """Show differences in a message, which stays below 8 KiB."""
-    # The caller knows the class of a new or a deleted record.
+    """Add field differences to a message, truncated so that the message stays below 8 KiB."""
+    # Omit @class for a created or deleted record, because the caller already knows its class.
     fields = [field for field in differences if field.name != "@class" or (field.before and field.after)]
     for name, before, after in fields[:_SHOWN_FIELDS]:
         before_text, after_text = map(_shorten, _cut_common_ends(before, after))
@@ -133,38 +141,48 @@ def add_field_changes(message: PlannedRecord | RecordVersion, differences: Itera
 
 
 def _cut_common_ends(*values: bytes) -> list[bytes]:
-    """Replace a long common beginning and end of some values by `…`, so that their difference is visible."""
-    prefix_bytes = len(commonprefix(values))  # noqa: RUF071 — no paths
-    suffix_bytes = len(commonprefix([value[prefix_bytes:][::-1] for value in values]))  # noqa: RUF071 — no paths
-    head, tail = (size - _CONTEXT_BYTES if size > 2 * _CONTEXT_BYTES else 0 for size in (prefix_bytes, suffix_bytes))
-    return [_ELLIPSIS * bool(head) + value[head : len(value) - tail] + _ELLIPSIS * bool(tail) for value in values]
+    """Replace a long common prefix and suffix of the values with `…`, so that the difference stands out."""
+    prefix_bytes = len(commonprefix(values))  # noqa: RUF071 — these are not paths
+    reversed_remainders = [value[prefix_bytes:][::-1] for value in values]
+    suffix_bytes = len(commonprefix(reversed_remainders))  # noqa: RUF071 — these are not paths
+
+    shortened = list(values)
+    if prefix_bytes > 2 * _CONTEXT_BYTES:
+        shortened = [_ELLIPSIS + value[prefix_bytes - _CONTEXT_BYTES :] for value in shortened]
+    if suffix_bytes > 2 * _CONTEXT_BYTES:
+        shortened = [value[: -(suffix_bytes - _CONTEXT_BYTES)] + _ELLIPSIS for value in shortened]
+    return shortened
 
 
 def _shorten(text: bytes) -> str:
-    return (text if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES] + _ELLIPSIS).decode(errors="ignore")
+    if len(text) > _SHOWN_BYTES:
+        text = text[:_SHOWN_BYTES] + _ELLIPSIS
+    return text.decode(errors="ignore")
 
 
 def diff_bodies(before: bytes, after: bytes, rid: str = "") -> Iterator[Difference]:
-    """Yield the path of each difference between two documents, also inside their fields."""
-    # A recovery may put the edges of a vertex back in another order.
+    """Yield each difference between two documents with its path, including differences in nested values."""
+    # A recovery may put the edges of a vertex back in a different order.
     return diff_documents(rid, _normalise_body(before), _normalise_body(after), bag_order=False)
 
 
-def _has_other_value(old: StoredField, new: StoredField) -> bool:
-    """Compare two values whose bytes differ. SQL writes a whole record again, so that alone proves nothing."""
-    # An UPDATE may have changed millions of records. Most differ in a simple value, which is much faster to see.
-    # With a type, two texts can mean one value, as "NaN" and "NaNd" do.
-    if old.types == new.types and old.value[0] not in (b'[{"' if old.types else b"[{"):
+def _differ_in_value(old: StoredField, new: StoredField) -> bool:
+    """Return whether two fields with different bytes really differ. They may not, because SQL re-encodes records."""
+    # Fast path for scalars, because an UPDATE may have changed millions of records. It excludes arrays, objects and
+    # typed strings, where two spellings can mean the same value, such as "NaN" and "NaNd".
+    excluded_first_bytes = b'[{"' if old.types else b"[{"
+    if old.types == new.types and old.value[0] not in excluded_first_bytes:
         with contextlib.suppress(msgspec.MsgspecError):
-            old_value, new_value = msgspec.json.decode(old.value), msgspec.json.decode(new.value)
+            old_value = msgspec.json.decode(old.value)
+            new_value = msgspec.json.decode(new.value)
             if type(old_value) is type(new_value) and old_value != new_value:
                 return True
     return any(diff_bodies(join_fields({"value": old}), join_fields({"value": new})))
 
 
 def _normalise_body(body: bytes) -> bytes:
-    """Return a document as this client would write it. SQL does that too: `1.0E3` becomes `1000.0`, with its type."""
-    # Other clients can store values that this one cannot write.
+    """Re-encode a document the way this client and SQL do. For example, `1.0E3` becomes `1000.0`, with its type."""
+    # Other clients can store values that this client cannot encode.
     with contextlib.suppress(InvalidDocument):
         return encode_columns(decode_document(body), where="a comparison")
     return body

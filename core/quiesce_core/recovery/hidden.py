@@ -1,7 +1,8 @@
-"""The hidden databases that recoveries of whole databases fill, and how a job finds out what became of them.
+"""Naming and cleanup of the hidden databases into which whole databases are recovered.
 
-Each attempt has its own hidden database. Dropping it fences the attempt: its writes and its publication fail. The
-database keeps the id of the job as `request_id`, also after it is published.
+Each attempt loads its own hidden database. Dropping that database fences the attempt, which can then neither write
+nor publish. The database stores the job id as its `request_id` even after it is published, so the job can find out
+whether an interrupted attempt succeeded.
 """
 
 from __future__ import annotations
@@ -24,18 +25,19 @@ def get_target_database(request: RecoverRequest) -> str:
 
 
 def is_whole_database(request: RecoverRequest) -> bool:
-    """Return whether a request is for a whole database, and neither for a part nor for an undo."""
+    """Return whether a request recovers a whole database, as opposed to a partial recovery or an undo."""
     return not request.HasField("selection") and not request.HasField("undo")
 
 
 def format_hidden_name(job_id: str, attempt_number: int) -> str:
-    """Return the name of the hidden database of an attempt."""
+    """Return the name of an attempt's hidden database."""
     return f"{_HIDDEN_PREFIX}{job_id.removeprefix(RECOVERY_ID_PREFIX)}-{attempt_number}"
 
 
 def format_replaced_name(target: str, job_id: str) -> str:
-    """Return the name that a job gives to the database that it replaces. It has at most 128 characters."""
-    return f"{target[:90]}_replaced_{job_id.removeprefix(RECOVERY_ID_PREFIX).replace('-', '_')}"
+    """Return the new name of the database that a job replaces. It is at most 128 characters long."""
+    suffix = job_id.removeprefix(RECOVERY_ID_PREFIX).replace("-", "_")
+    return f"{target[:90]}_replaced_{suffix}"
 
 
 async def list_hidden_names(client: AsyncClient) -> set[str]:
@@ -48,7 +50,7 @@ async def list_hidden_names(client: AsyncClient) -> set[str]:
 
 
 async def drop_hidden_databases(client: AsyncClient, names: Iterable[str]) -> None:
-    """Drop hidden databases. One that was published meanwhile has another name, and stays."""
+    """Drop hidden databases. A database that was published in the meantime is safe, because it has been renamed."""
     for name in sorted(names):
         with contextlib.suppress(UnknownDatabase):
             await client.drop_database(name)
@@ -57,7 +59,7 @@ async def drop_hidden_databases(client: AsyncClient, names: Iterable[str]) -> No
 async def settle_attempts(
     client: AsyncClient, request: RecoverRequest, job_id: str, last_number: int
 ) -> RecoveryReport | None:
-    """Fence the attempts of a job up to `last_number`. Return the report if one has published its database."""
+    """Fence a job's attempts up to `last_number`. If one of them already published its database, return the report."""
     names = {format_hidden_name(job_id, number) for number in range(1, last_number + 1)}
     await drop_hidden_databases(client, names & await list_hidden_names(client))
     databases = {database.name: database for database in await client.raw.list_databases()}
@@ -74,8 +76,9 @@ def count_records(database: Database) -> int:
 
 
 def build_report(target: str, records: int, replaced: Database | None) -> RecoveryReport:
-    """Return the report about a whole database. `replaced` is the database that had its name."""
+    """Return the report of a whole-database recovery. `replaced` is the database that previously had the name."""
     whole = WholeDatabaseReport()
     if replaced is not None:
-        whole.replaced_database, whole.replaced_records = replaced.name, count_records(replaced)
+        whole.replaced_database = replaced.name
+        whole.replaced_records = count_records(replaced)
     return RecoveryReport(database=target, records=records, whole_database=whole)

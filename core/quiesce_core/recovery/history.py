@@ -1,6 +1,7 @@
-"""Answers `quiesce history` from an archive: the statements of a database, or the versions of a record.
+"""Implements `quiesce history`: lists the statements of a database, or the versions of a record, from an archive.
 
-It needs no cluster. The coordinator runs it for its callers, and the command runs it for `--repository ADDRESS`.
+No running cluster is needed. Normally the coordinator calls `read_history` on behalf of a client. With
+`--repository ADDRESS`, the CLI calls it directly. In a request, an `until_ms` of 0 means "no upper bound".
 """
 
 from __future__ import annotations
@@ -39,131 +40,163 @@ from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
-_NAMED_GAPS = 10
+_MAX_GAP_WARNINGS = 10
+# Larger versions are returned without their body.
 _MAX_BODY_BYTES = 8 << 10
+# For a larger vertex, a link change is shown as archived, without comparing versions (docs/decisions/0199).
 _MAX_COMPARED_VERTEX_BYTES = 1 << 10
 
 
 def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
-    """Return the history of a cluster, given by its name or id. Empty: the only history in the repository.
+    """Open a cluster's history: its own archive, preceded by the archives of the primaries that it replaced.
 
-    A name means the newest primary. Only its id shows what a replaced primary has written after the takeover.
+    `cluster` is a name or an id, and may be empty if the repository contains only one history. A name selects the
+    newest primary. To see what a replaced primary wrote after the takeover, pass its id.
 
     Raises:
-        NoArchive, SeveralClusters: there is none, or there are several.
+        NoArchive: no history matches.
+        SeveralClusters: more than one history matches.
     """
     window = compute_window(repository)
     rule = LineageRule(window)
     manifests = window.manifests
     lineages = {manifest.timeline_id: Lineage.from_manifest(manifest) for manifest in manifests}
     takeovers = {timeline_id: lineage.list_takeovers() for timeline_id, lineage in lineages.items()}
-    ids = set(list_archived_timelines(repository))
-    if cluster in ids:
-        ids = {cluster}
+
+    candidate_ids = set(list_archived_timelines(repository))
+    if cluster in candidate_ids:
+        candidate_ids = {cluster}
     elif cluster:
-        ids &= {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)}
-    # Before the first snapshot of a promoted standby, only its marker shows the takeover.
+        candidate_ids &= {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)}
+
+    # Add the promoted standbys. Until a standby's first snapshot, only its promotion marker shows the takeover.
     for timeline_id in sorted(lineages):
         lineage = lineages[timeline_id]
         if (end := rule.find_end(window.get_timeline(timeline_id))) is not None:
             takeovers.setdefault(end.successor_id, [end.takeover, *lineage.list_takeovers()])
-            if timeline_id in ids and cluster in ("", lineage.name):
-                ids.add(end.successor_id)
-    ids -= {takeover.timeline_id for timeline_id in ids for takeover in takeovers.get(timeline_id, ())}
-    if not ids:
+            if timeline_id in candidate_ids and cluster in ("", lineage.name):
+                candidate_ids.add(end.successor_id)
+
+    # A replaced primary is part of its successor's history, not an alternative to it.
+    replaced_ids = {takeover.timeline_id for successor in candidate_ids for takeover in takeovers.get(successor, ())}
+    candidate_ids -= replaced_ids
+    if not candidate_ids:
         raise reasons.no_archive(repository=repository.location)
-    if len(ids) > 1:
-        choices = ", or ".join(f"--source-cluster {timeline_id}" for timeline_id in sorted(ids))
+    if len(candidate_ids) > 1:
+        choices = ", or ".join(f"--source-cluster {timeline_id}" for timeline_id in sorted(candidate_ids))
         raise reasons.several_clusters(repository=repository.location, clusters=choices)
-    [timeline_id] = ids
+    [timeline_id] = candidate_ids
     return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
 
 
 def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:
-    """Return the newest statements or versions that a request selects.
+    """Return the newest matching statements or, if the request specifies a record, its newest versions.
 
-    A search for statements ends after `search_s` seconds, with what it has found and a warning.
+    A search for statements stops after `search_s` seconds, and returns a partial result with a warning.
 
     Raises:
-        InvalidRequest: the request contradicts itself.
-        NoArchive: the repository has no changes of the cluster.
-        DatabaseNotInHistory: no snapshot and no statement has the database.
-        DamagedObject: a file is damaged, and no check has found that yet.
+        InvalidRequest: the options are invalid or contradict each other.
+        NoArchive: the repository contains no archived changes of the cluster.
+        DatabaseNotInHistory: the database appears in no snapshot and in no statement.
+        DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
-
-    def is_time_over(reached_ms: int) -> bool:
-        if is_over := time.monotonic() > deadline_s:
-            response.warnings.append(
-                f"The search took long, and went back only to {format_time(reached_ms)}. Use --until for earlier times."
-            )
-        return is_over
-
     _check_request(request)
     deadline_s = time.monotonic() + search_s
     if not any(generation.timeline.outline.ranges for generation in chain.generations):
         raise reasons.no_archive(repository=chain.repository.location)
-    limit = request.limit or _DEFAULT_LIMIT
+
     response = GetHistoryResponse(warnings=describe_gaps(chain, request))
     if chain.ends_at_promotion:
         response.warnings.append(
-            "The writes since the promotion are not in this repository yet. The new primary archives them after "
-            "you have updated its policy with `--resume`."
+            "The writes since the promotion are not in this repository yet. The new primary will archive them once "
+            "you update its policy with `--resume`."
         )
-    selection = StatementFilter(
-        request.database,
-        request.user,
-        request.class_name,
-        request.since_ms,
-        request.until_ms or None,
-        request.min_records,
-    )
+    limit = request.limit or _DEFAULT_LIMIT
     if request.HasField("record"):
-        database_id = _find_database_id(chain, request)
-        replays = _list_replays(chain)
-        versions = list(islice(_iterate_versions(replays, request, database_id, limit + 1), limit + 1))
-        response.versions.extend(versions[:limit])
-        response.more = len(versions) > limit
-        if not _reaches_end(replays, chain.generations[-1]):
-            response.warnings.append("The newest versions may be missing, because their snapshot is not finished.")
-    elif statements := list_statements(chain, selection, limit + 1, is_time_over):
+        _add_versions(response, chain, request, limit)
+    else:
+        _add_statements(response, chain, request, limit, deadline_s)
+    return response
+
+
+def _add_versions(response: GetHistoryResponse, chain: ArchiveChain, request: GetHistoryRequest, limit: int) -> None:
+    """Add the newest `limit` versions of the requested record to the response."""
+    database_id = _find_database_id(chain, request)
+    replays = _list_replays(chain)
+    versions = list(islice(_iterate_versions(replays, request, database_id, limit + 1), limit + 1))
+    response.versions.extend(versions[:limit])
+    response.more = len(versions) > limit
+    if not _reaches_end(replays, chain.generations[-1]):
+        response.warnings.append("The newest versions may be missing, because their base snapshot is not finished.")
+
+
+def _add_statements(
+    response: GetHistoryResponse, chain: ArchiveChain, request: GetHistoryRequest, limit: int, deadline_s: float
+) -> None:
+    """Add the newest `limit` matching statements to the response. `deadline_s` is on the monotonic clock."""
+
+    def stop_at_deadline(reached_ms: int) -> bool:
+        if time.monotonic() <= deadline_s:
+            return False
+        response.warnings.append(
+            f"The search timed out and went back only to {format_time(reached_ms)}. Use --until for earlier times."
+        )
+        return True
+
+    selection = StatementFilter(
+        database=request.database,
+        user=request.user,
+        class_name=request.class_name,
+        since_ms=request.since_ms,
+        until_ms=request.until_ms or None,
+        min_records=request.min_records,
+    )
+    statements = list_statements(chain, selection, limit + 1, stop_at_deadline)
+    if statements:
         response.statements.extend(map(_explain_statement, statements[:limit]))
         response.more = len(statements) > limit
     else:
-        # A misspelt name must not look like a quiet database.
+        # This raises an error for an unknown database, so that a misspelt name does not look like an idle database.
         _find_database_id(chain, GetHistoryRequest(database=request.database))
-    return response
 
 
 def _check_request(request: GetHistoryRequest) -> None:
     if not request.database:
         raise InvalidRequest(detail="the database name is missing")
     if request.limit > HISTORY_ENTRIES:
-        raise InvalidRequest(detail=f"the limit is {request.limit:,}, and can be at most {HISTORY_ENTRIES:,}")
+        raise InvalidRequest(detail=f"the limit must be at most {HISTORY_ENTRIES:,}, but is {request.limit:,}")
     if 0 < request.until_ms < request.since_ms:
         raise InvalidRequest(detail="--since is later than --until")
     if request.HasField("record") and (request.class_name or request.min_records):
-        raise InvalidRequest(detail="--class and --min-records select statements, so they do not apply to --record")
+        raise InvalidRequest(detail="--class and --min-records filter statements, so they do not apply to --record")
+
+
+def _is_after_until(request: GetHistoryRequest, time_ms: int) -> bool:
+    """Return whether the request has an upper time bound, and `time_ms` is beyond it."""
+    return 0 < request.until_ms < time_ms
 
 
 def describe_gaps(chain: ArchiveChain, request: GetHistoryRequest) -> list[str]:
-    """Return a sentence for each time of a request whose changes the archive lacks."""
+    """Return warnings about the parts of the requested period that the archive does not cover."""
     warnings = [
         f"The changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}."
         for gap in chain.list_gaps()
-        if gap.until_ms >= request.since_ms and not 0 < request.until_ms < gap.after_ms
-    ][-_NAMED_GAPS:]
+        if gap.until_ms >= request.since_ms and not _is_after_until(request, gap.after_ms)
+    ][-_MAX_GAP_WARNINGS:]
     starts_ms = (span.after_ms for generation in chain.generations for span in generation.timeline.outline.ranges)
     start_ms = next(starts_ms, 0)
-    if 0 < (request.since_ms or request.until_ms) < start_ms:
+    earliest_requested_ms = request.since_ms or request.until_ms
+    if 0 < earliest_requested_ms < start_ms:
         warnings.insert(0, f"The archive begins at {format_time(start_ms)}.")
     return warnings
 
 
 def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
-    """Return a summary with the details that only a reader of the database may see."""
+    """Return a statement's summary, including the details that only readers of the database may see."""
     summary = summarize_statement(statement)
-    # `+` leaves out the dropped classes, whose records are not counted.
-    classes = {name: statement.class_details[name] for name, _ in (+statement.classes).most_common(HISTORY_NAMES)}
+    # Unary `+` removes zero counts: the dropped classes, whose records are not counted.
+    largest_classes = (+statement.classes).most_common(HISTORY_NAMES)
+    classes = {name: statement.class_details[name] for name, _ in largest_classes}
     more = "…" if len(statement.class_details) > len(classes) else ""
     summary.description = "; ".join(filter(None, (statement.schema_description, *_describe_classes(classes), more)))
     if statement.undoes:
@@ -173,23 +206,44 @@ def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
 
 
 def _describe_classes(classes: dict[str, ChangedClass]) -> Iterator[str]:
-    """Yield texts such as `deleted 3 Person`. Edges and neighbours are marked, because SQL does not count them."""
-    # A change does not say which classes are edges. But a vertex lists the edges of class X in `in_X` and `out_X`.
-    edge_fields = {f"{side}_{'' if name == 'E' else name}": name for name in classes if name for side in ("in", "out")}
-    edge_classes = {edge_fields.get(field) for changed in classes.values() for field in changed.fields}
-    for action, name in product(("deleted", "created", "updated"), sorted(classes, key=edge_classes.__contains__)):
-        changed = classes[name]
-        remark = "edges" if name in edge_classes else ""
+    """Yield phrases such as `deleted 3 Person` or `updated 2 Person (name, age)` for a statement's changes.
+
+    Edges, and neighbours (vertices in which only edge fields changed), are labelled as such, because the count that
+    SQL reports does not include them.
+    """
+    # The archive does not mark edge classes. Infer them: a vertex lists its edges of class X in `in_X` and `out_X`.
+    class_by_edge_field = {}
+    for name in filter(None, classes):
+        label = "" if name == "E" else name
+        class_by_edge_field[f"in_{label}"] = name
+        class_by_edge_field[f"out_{label}"] = name
+    edge_classes = {class_by_edge_field.get(field) for changed in classes.values() for field in changed.fields}
+
+    names_with_edges_last = sorted(classes, key=lambda name: name in edge_classes)
+    for action, name in product(("deleted", "created", "updated"), names_with_edges_last):
+        count = getattr(classes[name], action)
+        if not count:
+            continue
         if action == "updated":
-            remark = ", ".join([*changed.fields, *["…"] * changed.may_have_more_fields])
-            if changed.fields and edge_fields.keys() >= set(changed.fields):
-                remark = f"neighbours: {remark}"
-        if count := getattr(changed, action):
-            yield f"{action} {count:,} {name or 'without class'}" + (f" ({remark})" if remark else "")
+            remark = _describe_updated_fields(classes[name], edge_fields=set(class_by_edge_field))
+        else:
+            remark = "edges" if name in edge_classes else ""
+        phrase = f"{action} {count:,} {name or 'without class'}"
+        yield f"{phrase} ({remark})" if remark else phrase
+
+
+def _describe_updated_fields(changed: ChangedClass, edge_fields: set[str]) -> str:
+    names = list(changed.fields)
+    if changed.may_have_more_fields:
+        names.append("…")
+    description = ", ".join(names)
+    if changed.fields and edge_fields.issuperset(changed.fields):
+        return f"neighbours: {description}"
+    return description
 
 
 def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
-    """Return a statement as a message."""
+    """Convert a statement to a protobuf summary, without its description and field names."""
     names = [name for name, _ in statement.classes.most_common() if name]
     return StatementSummary(
         id=statement.statement_id,
@@ -210,9 +264,13 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
 
 
 def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
-    """Return the id of the last database that had the name, up to the request's time."""
+    """Return the id of the last database that had the requested name, up to `request.until_ms`.
+
+    Raises:
+        DatabaseNotInHistory: the name appears in no snapshot and in no statement.
+    """
     snapshots = [part.snapshot for generation in chain.generations for part in generation.timeline.ranges if part.span]
-    earlier = [snapshot for snapshot in snapshots if not 0 < request.until_ms < snapshot.log_position.time_ms]
+    earlier = [snapshot for snapshot in snapshots if not _is_after_until(request, snapshot.log_position.time_ms)]
     since_ms = 0
     database_id = None
     for snapshot in earlier or snapshots[:1]:
@@ -220,8 +278,10 @@ def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
             if database.name == request.database:
                 since_ms = snapshot.log_position.time_ms
                 database_id = database.id
+
+    # The database may have been created or replaced after that snapshot, so the newest statement takes precedence.
     selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
-    for statement in list_statements(chain, selection, 1):
+    for statement in list_statements(chain, selection, limit=1):
         database_id = statement.database_id
     if database_id is None:
         raise reasons.database_not_in_history(database=request.database, repository=chain.repository.location)
@@ -229,37 +289,51 @@ def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
 
 
 class _Replay(NamedTuple):
-    """A snapshot, and the changes up to the next snapshot or gap. `is_continuation`: an earlier replay leads to it."""
+    """A snapshot, and the changes that follow it up to the next snapshot or gap."""
 
     snapshot: Manifest
     ranges: list[ChangeRange]
+    # Whether the previous replay leads up to this snapshot without a gap.
     is_continuation: bool
 
 
 def _list_replays(chain: ArchiveChain) -> list[_Replay]:
-    """Return the parts of a history in which the versions of records are known, the oldest first."""
+    """Split a history into replays, oldest first: each is a snapshot plus the changes up to the next snapshot or gap.
+
+    Record versions can be reconstructed only within these replays, because a change needs a record to apply to.
+    `chain` has one generation for each successive primary cluster. A span is a stretch of its archive that is
+    either unbroken or a gap. A replay "is a continuation" if no gap separates it from the previous replay.
+    """
     replays: list[_Replay] = []
+    # Whether the last replay leads into the current generation without a gap.
     is_joined = False
     for number, generation in enumerate(chain.generations):
         timeline = generation.timeline
-        parts = [part for part in timeline.ranges if part.span]
+        recovery_ranges = [recovery_range for recovery_range in timeline.ranges if recovery_range.span]
         previous_span = None
-        if is_joined and not (first_span := timeline.outline.spans[0]).gap:
-            # Up to its first snapshot, a promoted standby continues the last snapshot of the old primary.
-            until = min(first_span.until, generation.end or first_span.until, *(part.start for part in parts))
+        if is_joined and not timeline.outline.spans[0].gap:
+            # Until its first snapshot, a promoted standby's changes build on the old primary's last snapshot.
+            first_span = timeline.outline.spans[0]
+            snapshot_positions = [recovery_range.start for recovery_range in recovery_ranges]
+            until = min(first_span.until, generation.end or first_span.until, *snapshot_positions)
             replays[-1].ranges.append(ChangeRange(timeline.archive, first_span.after, until))
             previous_span = first_span
-        for part in parts:
-            changes = ChangeRange(timeline.archive, part.start, part.end)
-            replays.append(_Replay(part.snapshot, [changes], is_continuation=part.span == previous_span))
-            previous_span = part.span
+
+        for recovery_range in recovery_ranges:
+            changes = ChangeRange(timeline.archive, recovery_range.start, recovery_range.end)
+            is_continuation = recovery_range.span == previous_span
+            replays.append(_Replay(recovery_range.snapshot, [changes], is_continuation=is_continuation))
+            previous_span = recovery_range.span
         is_joined = _reaches_end(replays, generation) and chain.find_gap_after(number) is None
     return replays
 
 
 def _reaches_end(replays: list[_Replay], generation: Generation) -> bool:
-    """Return whether the last replay has the newest changes of a generation."""
-    if not replays or (last := replays[-1].ranges[-1]).archive is not generation.timeline.archive:
+    """Return whether the last replay includes the newest changes of a generation."""
+    if not replays:
+        return False
+    last = replays[-1].ranges[-1]
+    if last.archive is not generation.timeline.archive:
         return False
     return last.until == (generation.end or generation.timeline.outline.ranges[-1].until)
 
@@ -267,24 +341,30 @@ def _reaches_end(replays: list[_Replay], generation: Generation) -> bool:
 def _iterate_versions(
     replays: list[_Replay], request: GetHistoryRequest, database_id: int, limit: int
 ) -> Iterator[RecordVersion]:
-    """Yield the selected versions of a record, the newest first. It reads only the ranges that it needs."""
+    """Yield the versions of `request.record` that match the requested period and user, newest first.
+
+    Each replay (a snapshot and the changes after it) must be applied forwards, so its last `limit` versions are
+    buffered and then reversed. Older replays are read only if the caller keeps iterating.
+    """
 
     def is_selected(version: RecordVersion) -> bool:
-        is_in_time = version.time_ms >= request.since_ms and not 0 < request.until_ms < version.time_ms
-        return is_in_time and request.user in ("", version.user)
+        is_in_period = version.time_ms >= request.since_ms and not _is_after_until(request, version.time_ms)
+        return is_in_period and request.user in ("", version.user)
 
     rid = RID.from_proto(request.record)
     for snapshot, ranges, is_continuation in reversed(replays):
         archive, position, _ = ranges[0]
-        if 0 < request.until_ms < snapshot.log_position.time_ms:
+        if _is_after_until(request, snapshot.log_position.time_ms):
             continue
         record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
         changes = read_record_changes(ranges, database_id, [rid.parts])
         versions = _follow_record(rid, record, changes, snapshot.snapshot_id)
         yield from reversed(deque(filter(is_selected, versions), maxlen=limit))
+
         if snapshot.log_position.time_ms < request.since_ms:
             return
         if record is not None and not is_continuation and not request.user:
+            # The write that produced the snapshot's version is unknown, so report that version as "found".
             message = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 
@@ -300,39 +380,40 @@ def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_i
 def _follow_record(
     rid: RID, record: RawRecord | None, changes: Iterator[Change], snapshot_id: str
 ) -> Iterator[RecordVersion]:
-    """Yield the versions after `record`. A record that an import or a recovery fills appears with its publication."""
+    """Apply archived changes to one record, and yield each version that clients could see, oldest first.
+
+    `record` is its state in snapshot `snapshot_id`, or None if it did not exist. Imports and recoveries first write
+    into hidden databases or record clusters. Such a record is reported as created when it is published.
+    """
     replay = RecordReplay(record, snapshot_id)
     is_hidden = False
     for change in changes:
-        message = RecordVersion(
-            position=change.position, time_ms=change.time_ms, statement_id=change.statement_id, user=change.user
-        )
         columns, row = _find_row(change, rid)
-        if columns is not None and (change.hidden or columns.hidden):
+        if columns is None:
+            # The change does not write this record, but it may drop or publish the record cluster or database.
+            is_dropped = change.schema.dropped or rid.cluster in change.schema.dropped_clusters
+            is_published = change.schema.published or rid.cluster in change.schema.published_clusters
+            if is_dropped or is_published:
+                previous = None if is_hidden else replay.build_record()
+                if is_dropped:
+                    replay.reset(None)
+                is_hidden = False
+                yield from _describe_transition(change, previous, replay.build_record())
+        elif change.hidden or columns.hidden:
             replay.apply_row(columns, row)
             is_hidden = True
-            continue
-        if columns is not None and _relinks_large_vertex(columns, row):
+        elif _relinks_large_vertex(columns, row):
             replay.apply_row(columns, row)
-            if columns.link_changes[row].previous_size <= _MAX_BODY_BYTES:
-                _add_small_body(message, replay.build_record())
-            yield _describe_link_change(message, columns, row)
-            continue
-        previous = None if is_hidden else replay.build_record()
-        if columns is not None:
+            yield _describe_link_change(change, columns, row, replay)
+        else:
+            previous = None if is_hidden else replay.build_record()
             replay.apply_row(columns, row)
-        elif change.schema.dropped or rid.cluster in change.schema.dropped_clusters:
-            replay.reset(None)
-        elif not (change.schema.published or rid.cluster in change.schema.published_clusters):
-            continue
-        is_hidden = False
-        if (record := replay.build_record()) is not previous:
-            event = RecordVersion.EVENT_CREATED if previous is None else RecordVersion.EVENT_UPDATED
-            yield _describe_version(message, RecordVersion.EVENT_DELETED if record is None else event, previous, record)
+            is_hidden = False
+            yield from _describe_transition(change, previous, replay.build_record())
 
 
 def _find_row(change: Change, rid: RID) -> tuple[ClusterChange | None, int]:
-    """Return the columns that contain a record, or None, and its row in them."""
+    """Return the columns and the row number of a record in a change, or `(None, 0)` if it is not in the change."""
     for columns in change.clusters:
         if columns.cluster == rid.cluster and rid.position in columns.positions:
             return columns, list(columns.positions).index(rid.position)
@@ -343,12 +424,39 @@ def _relinks_large_vertex(columns: ClusterChange, row: int) -> bool:
     return is_link_change(columns, row) and columns.link_changes[row].previous_size > _MAX_COMPARED_VERTEX_BYTES
 
 
-def _describe_link_change(message: RecordVersion, columns: ClusterChange, row: int) -> RecordVersion:
-    """Show only the removed and added links, because comparing a large vertex for each edge takes quadratic time."""
+def _create_version_message(change: Change) -> RecordVersion:
+    return RecordVersion(
+        position=change.position, time_ms=change.time_ms, statement_id=change.statement_id, user=change.user
+    )
+
+
+def _describe_transition(
+    change: Change, previous: RawRecord | None, record: RawRecord | None
+) -> Iterator[RecordVersion]:
+    """Yield the version that a change produced, or nothing if the change did not affect the record."""
+    if record is previous:
+        return
+    if record is None:
+        event = RecordVersion.EVENT_DELETED
+    elif previous is None:
+        event = RecordVersion.EVENT_CREATED
+    else:
+        event = RecordVersion.EVENT_UPDATED
+    yield _describe_version(_create_version_message(change), event, previous, record)
+
+
+def _describe_link_change(change: Change, columns: ClusterChange, row: int, replay: RecordReplay) -> RecordVersion:
+    """Describe a version of a large vertex by its removed and added links. `replay` already includes the change.
+
+    Comparing the whole vertex for each new edge would take quadratic time.
+    """
 
     def format_links(links: Iterable[str]) -> bytes:
         return ("[…" + "".join(f',"{link}"' for link in links) + "]").encode()
 
+    message = _create_version_message(change)
+    if columns.link_changes[row].previous_size <= _MAX_BODY_BYTES:
+        _add_small_body(message, replay.build_record())
     message.event = RecordVersion.EVENT_UPDATED
     message.version = columns.versions[row]
     differences = [

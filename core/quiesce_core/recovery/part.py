@@ -1,14 +1,16 @@
-"""Recovers a part of a database into the running cluster, under the old record ids. It never deletes a record.
+"""Partial recovery: brings classes or records (a *part* of a database) back into the running cluster.
 
-1. `part_schema.py` proves that the snapshot is an earlier state of the live database.
-2. `selection.py` reads the old records into a worksheet.
-3. `writer.py` drafts the changes with the rules of `planning.py`, and `checks.py` checks them. The draft is repeated
-   without what the nodes would refuse, until it passes. A dry run ends here.
-4. Dropped classes are created. Then `writer.py` writes the changes, in one write if they fit. If a conflict arises
-   meanwhile, the rest begins again at 3.
+The records keep their old ids, and no live record is ever deleted. The steps are:
 
-A repeated run recognises the records of an unfinished one, and does the rest. It knows them by a version floor, because
-a list of their ids would have no bound.
+1. `part_schema.py` verifies that the snapshot is an earlier state of the live database.
+2. `selection.py` reads the old records into a *worksheet*, a temporary SQLite database, as one *task* each.
+3. `writer.py` computes a *draft* of all changes, using the rules in `planning.py`, and `checks.py` checks it. Changes
+   that the nodes would reject are excluded, and the draft is rebuilt until it passes. A dry run stops here.
+4. Dropped classes are recreated. Then `writer.py` applies the changes, in one atomic write if they fit. If a new
+   conflict arises in the meantime, the remaining tasks go back to step 3.
+
+If a recovery is interrupted, running it again completes it. The new run recognises the records that were already
+recovered by their high version (the *version floor*), because a list of their ids would be unbounded.
 """
 
 from __future__ import annotations
@@ -62,54 +64,60 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.lineage import Lineage
 
-# If the cluster may not know all versions that a record has had, its version rises by this much.
+# The version increase for a recovered record if this cluster may not have seen all of the record's versions.
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
-# The version floor is so far above the live versions. Clients must not reach it before an unfinished run continues.
+# The distance of the version floor from the highest live version. Ordinary updates must not reach the floor before an
+# interrupted run is repeated.
 _VERSION_FLOOR_MARGIN = 100_000
-# Thousands of recoveries must not use up the 31 bits of a version.
+# From this version on, the margin is 1, so that thousands of recoveries cannot exhaust the 31 bits of a version.
 _MAX_VERSION_WITH_MARGIN = 1 << 30
-# If steps are allowed, they begin after so many attempts of the atomic write.
+# With `--allow-steps`, the number of failed atomic writes after which the recovery falls back to steps.
 _ATTEMPTS_BEFORE_STEPS = 5
-# A message of a dry run then has below 1 MiB.
+# Keeps each message of a dry run below 1 MiB.
 _CHANGES_PER_MESSAGE = 100
-# What prevents a recovery, and what it leaves out or overwrites. A dry run shows these notes before the changes.
+# A dry run lists these records first: they block the recovery, are left out, or are overwritten.
 _LEADING_NOTES = (RECORD_ACTION_CONFLICT, RECORD_ACTION_OMIT, RECORD_ACTION_SKIP, RECORD_ACTION_OVERWRITE)
-# A report names so many classes, because the cluster stores it.
-_NAMED_CLASSES = 20
+# Limits the size of the report, which is stored in the cluster.
+_MAX_REPORTED_CLASSES = 20
 
 
 async def recover_part(
     client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
-    """Recover the selection of a request. A dry run reports each change, and raises the same errors.
+    """Recover the selected classes and records from a recovery point into the live database.
+
+    A dry run reports each change instead of writing it, and raises the same errors.
 
     Raises:
-        PartOfOtherDatabase: the old record ids could name other records in the live database.
-        NotInSnapshot: the snapshot lacks a selected class or record.
-        RecordsConflict, InvalidSchemaChange: the checks before the first change have failed.
+        PartOfOtherDatabase: the old record ids could refer to unrelated records in the live database.
+        NotInSnapshot: a selected class or record is not in the snapshot.
+        RecordsConflict, InvalidSchemaChange: a check failed before anything was changed.
         RecoveryContended: other clients keep changing the records.
-        FailedAfterChange: some changes are written, and the graph is consistent. Another run does the rest.
+        FailedAfterChange: only some changes were written. The graph is consistent, and another run does the rest.
     """
     check_selection(request.selection)
     manifest = point.manifest
     name = get_target_database(request)
     source = await asyncio.to_thread(point.open_database, request.database)
-    old = PointView(source).schema
+    old_schema = PointView(source).schema
+
     members = (await client.admin.members()).proto
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
     try:
-        live = LiveDatabase(
-            client, CompiledSchema(await client.raw.get_definition(name)), derive_recovery_id(attempt.job_id)
-        )
+        live_schema = CompiledSchema(await client.raw.get_definition(name))
     except UnknownDatabase:
         raise reasons.part_of_other_database(
             database=request.database, detail=f"the cluster has no database `{name}`"
         ) from None
-    _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
-    knows_versions = manifest.cluster_id == lineage.cluster_id
+    _refuse_other_database(request, part_schema.find_identity_problem(old_schema, live_schema))
+
+    live = LiveDatabase(client, live_schema, derive_recovery_id(attempt.job_id))
+    is_same_cluster = manifest.cluster_id == lineage.cluster_id
+    # A recovered record must not reuse a version, and this cluster may not have seen all of an ancestor's versions.
+    version_jump = 1 if is_same_cluster else _UNKNOWN_VERSIONS_JUMP
     with open_worksheet() as sheet:
-        recovery = PartRecovery(request, attempt, old, live, sheet, 1 if knows_versions else _UNKNOWN_VERSIONS_JUMP)
+        recovery = PartRecovery(request, attempt, old_schema, live, sheet, version_jump)
         await recovery.select_records(source)
         return await recovery.apply_tasks()
 
@@ -120,7 +128,10 @@ def _refuse_other_database(request: RecoverRequest, problem: str) -> None:
 
 
 class PartRecovery:
-    """The steps of a recovery, in their order. An undo fills the worksheet itself, and then calls `apply_tasks`."""
+    """Runs a partial recovery: call `select_records`, and then `apply_tasks`.
+
+    An undo fills the worksheet itself, and calls only `apply_tasks`.
+    """
 
     def __init__(
         self,
@@ -131,34 +142,43 @@ class PartRecovery:
         sheet: Worksheet,
         version_jump: int,
     ) -> None:
+        """Prepare to recover selected records into a live database, or to undo statements in it.
+
+        `old` is the schema at the recovery point, and `sheet` is the scratch storage for tasks and planned changes.
+        A missing record comes back with a version that is at least `version_jump` above its old version.
+        """
         self._request = request
         self._attempt = attempt
         self._old = old
         self._live = live
         self._sheet = sheet
         self.rules = PlanRules(
-            GraphSchema(old, live.schema),
-            request.on_conflict,
-            sheet.find_old_record,
-            sheet.find_later_writes,
+            graph=GraphSchema(old, live.schema),
+            on_conflict=request.on_conflict,
+            find_old_record=sheet.find_old_record,
+            find_later_writes=sheet.find_later_writes,
             is_undo=request.HasField("undo"),
             version_floor=attempt.version_floor,
         )
         self._writer = PartWriter(live, sheet, self.rules, attempt, version_jump=version_jump)
         self._schema_changes: list[SchemaChange] = []
         self._has_changed_schema = False
-        # An undo is as atomic as its statements, because a large write delays all clients, and rarely wins.
+        # A statement that took several writes is also undone in steps, because one large write would delay all
+        # clients, and would rarely succeed on busy records.
         self._is_atomic = not request.undo.resolved.had_steps
         self._dangling_links = 0
 
     async def select_records(self, source: PointDatabase) -> None:
-        """Fill the worksheet with the selection of the request."""
+        """Fill the worksheet with tasks for the requested records, and for the records related to them."""
         if self._attempt.start_index:
+            # This run continues an unfinished run, so find out what has been written since that run started.
             async with contextlib.aclosing(self._live.read_events(self._attempt.start_index)) as events:
                 async for event in events:
                     self._attempt.report_progress("select")
-                    # A user who undoes the unfinished run, and then repeats it, wants its records back.
-                    self._sheet.add_later_writes(() if is_undo(event.change.statement_id) else event.records)
+                    # Ignore undos: a user who undoes the unfinished run and then repeats it wants its records back.
+                    if not is_undo(event.change.statement_id):
+                        self._sheet.add_later_writes(event.records)
+
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
@@ -166,7 +186,7 @@ class PartRecovery:
         _refuse_other_database(self._request, problem)
 
     async def apply_tasks(self) -> RecoveryReport:
-        """Draft and check the tasks of the worksheet. Then write the changes, or report them in a dry run."""
+        """Draft and check the changes for the worksheet's tasks. Then write them or, in a dry run, report them."""
         await self._plan_changes()
         for changes in self._sheet.read_changes():
             self._attempt.report_progress("check")
@@ -179,22 +199,28 @@ class PartRecovery:
                 await self._create_missing_schema()
                 await self._write_changes()
             except QuiesceError:
-                with wrap_errors_after_change(change := self._describe_written(), has_changed=bool(change)):
+                written = self._describe_written()
+                with wrap_errors_after_change(written, has_changed=bool(written)):
                     raise
         return self._build_report()
 
     async def _plan_changes(self) -> None:
-        """Make a draft that the nodes accept. This ends, because each round refuses something for good."""
+        """Build a draft that the nodes will accept, and decide whether it can be written atomically.
+
+        Each round drafts all changes and checks them. Changes that the nodes would reject (obstacles) are excluded
+        from all later rounds, so the loop terminates.
+        """
         while True:
             await self._writer.draft_changes()
             schema = self._live.schema
-            # For an undo, the drop of a class is later work. So is a drop while a recovery writes.
+            # Recreate dropped classes, unless the drop counts as later work: in an undo, or once writing has begun.
             if not (self.rules.is_undo or self._writer.has_begun):
                 self._schema_changes = self._plan_missing_schema()
                 schema = part_schema.preview_schema(schema, self._schema_changes)
+
             checker = DraftChecker(self._live, self._sheet, self.rules, schema, self._attempt)
             await checker.check_changes()
-            # A later draft must not give up the atomicity that the user was promised.
+            # Decide this only before writing, because a later draft must not give up the announced atomicity.
             if self._is_atomic and not (checker.obstacles or self._writer.has_begun):
                 self._is_atomic = await self._writer.fits_one_write(schema)
             if not (self._is_atomic or checker.obstacles):
@@ -207,13 +233,13 @@ class PartRecovery:
     def _plan_missing_schema(self) -> list[SchemaChange]:
         selection = self._request.selection
         old = self._old
-        # A whole class comes back even if it had no records.
+        # A class that is selected as a whole is recreated even if it had no records.
         whole_classes = () if selection.where else selection.classes
         class_names = chain.from_iterable(map(old.get_subclass_names, whole_classes))
         return part_schema.plan_missing_schema(old, self._live.schema, class_names, self._sheet.list_changed_clusters())
 
     async def _count_dangling_links(self, changes: Sequence[PlannedChange]) -> int:
-        """Return how many links of recovered records will lead to missing records."""
+        """Return the number of links in the recovered records that will point to missing records."""
         records = (after for _, action, _, after in changes if after and action != RECORD_ACTION_RELINK)
         links = [link for record in records for link in list_link_targets(record)]
         drafted = {rid: record is not None for rid, record in self._sheet.read_changed_records(set(links))}
@@ -231,7 +257,7 @@ class PartRecovery:
                     return
 
     async def _describe_changes(self) -> AsyncGenerator[list[PlannedRecord]]:
-        """Yield the notes that matter most, then what the recovery writes, then what was written since."""
+        """Yield a dry run's output in batches: conflicts and omissions, then planned changes, then later writes."""
         for action in _LEADING_NOTES:
             for messages in self._describe_notes(action):
                 if action != RECORD_ACTION_OMIT:
@@ -251,6 +277,7 @@ class PartRecovery:
             yield {rid: self._describe_record(rid, action, detail) for rid, _, detail in notes}
 
     async def _describe_conflicts(self, messages: dict[RID, PlannedRecord]) -> None:
+        """Add to each message the fields in which the live record differs from the old record."""
         async for records in self._live.read_records(messages):
             for rid, current in records.items():
                 if (task := self._sheet.find_task(rid)) is not None:
@@ -279,17 +306,29 @@ class PartRecovery:
             self._has_changed_schema = True
             hit_failpoint("recovery.part.schema.after")
 
-    async def _write_changes(self) -> None:
+    async def _save_version_floor(self) -> None:
+        """Choose and save the minimum version by which a repeated run recognises the records that this run wrote."""
         live = self._live
-        attempt = self._attempt
+        # After a failover, ordinary updates also jump to a minimum version. They must not look like recovered records.
+        failover_floors = (floor.min_version for floor in live.schema.definition.version_floors.values())
+        highest_version = max([live.highest_read_version, *failover_floors])
+        margin = _VERSION_FLOOR_MARGIN if highest_version < _MAX_VERSION_WITH_MARGIN else 1
+        await self._attempt.save_start(highest_version + margin, live.last_read_index)
+
+    async def _write_changes(self) -> None:
+        """Write the planned changes (the draft), and replan the rest whenever a concurrent write invalidates them.
+
+        If an atomic write keeps failing and the request allows it, the recovery falls back to several steps.
+
+        Raises:
+            AtomicWriteContended, RecoveryContended: too many consecutive attempts made no progress.
+        """
+        # Recovered records get a minimum version (the floor), by which a repeated run recognizes them. An undo
+        # needs none, because it finds its earlier writes in the archive.
+        if not (self.rules.is_undo or self._attempt.version_floor):
+            await self._save_version_floor()
+
         failed_drafts = 0
-        # An undo finds its earlier writes in the archive.
-        if not (self.rules.is_undo or attempt.version_floor):
-            # After a failover, an application's update jumps to a floor, and must not look like a write of this run.
-            failover_floors = (floor.min_version for floor in live.schema.definition.version_floors.values())
-            highest_version = max([live.highest_read_version, *failover_floors])
-            margin = _VERSION_FLOOR_MARGIN if highest_version < _MAX_VERSION_WITH_MARGIN else 1
-            await attempt.save_start(highest_version + margin, live.last_read_index)
         while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
             needed_count = self._sheet.count_needed()
             may_fall_back = self._is_atomic and self._request.allow_steps
@@ -301,24 +340,27 @@ class PartRecovery:
                     raise
                 self._is_atomic = False
             except DraftOutdatedError:
-                failed_drafts = failed_drafts + 1 if self._sheet.count_needed() == needed_count else 0
+                has_progressed = self._sheet.count_needed() != needed_count
+                failed_drafts = 0 if has_progressed else failed_drafts + 1
                 if may_fall_back and failed_drafts == max_attempts:
                     self._is_atomic = False
-            await live.refresh_schema()
+            await self._live.refresh_schema()
             await self._plan_changes()
             self._refuse_conflicts()
+
         reason = reasons.atomic_write_contended if self._is_atomic else reasons.recovery_contended
-        raise reason(detail=f"a new conflict arose after each of {failed_drafts} plans")
+        raise reason(detail=f"a new conflict arose in each of {failed_drafts} attempts")
 
     def _describe_written(self) -> str:
-        """Return a sentence that says what this run has changed, or an empty string."""
+        """Return a sentence that describes what this run has changed so far, or an empty string if nothing."""
         if count := self._sheet.count_changes(written=True).total():
             kind = "undo" if self.rules.is_undo else "recovery"
             statement = format_statement_id(self._live.statement_id)
-            return f"The {kind} has changed {format_amount(count, 'records')}, as statement {statement}"
-        return "The dropped classes exist again" if self._has_changed_schema else ""
+            return f"The {kind} changed {format_amount(count, 'records')} as statement {statement}"
+        return "The dropped classes were recreated" if self._has_changed_schema else ""
 
     def _build_report(self) -> RecoveryReport:
+        """Summarize what the recovery wrote and skipped or, for a dry run, what it would write and skip."""
         sheet = self._sheet
         is_written = not self._request.dry_run
         changes = sheet.count_changes(written=is_written)
@@ -337,12 +379,16 @@ class PartRecovery:
             written_since=counts[RECORD_ACTION_WRITTEN_SINCE],
             skipped_records=[self._describe_record(*note) for note in islice(skipped_notes, RECOVERY_LISTED_SKIPS)],
             dangling_links=self._dangling_links,
-            created_classes=class_names[:_NAMED_CLASSES],
+            created_classes=class_names[:_MAX_REPORTED_CLASSES],
             created_class_count=len(class_names),
             atomic=self._is_atomic,
         )
-        # An earlier attempt of this job may have left nothing to do.
-        continues_writes = self._attempt.number > 1 and self.rules.version_floor
-        statement_id = self._live.statement_id if (changes or continues_writes) and is_written else 0
+
+        # Also report the statement id if an earlier attempt of this job did all the writing. A version floor is
+        # saved just before the first write, so it shows that writing began.
+        continues_earlier_attempt = self._attempt.number > 1 and self.rules.version_floor != 0
+        statement_id = 0
+        if is_written and (changes or continues_earlier_attempt):
+            statement_id = self._live.statement_id
         name = self._live.schema.name
         return RecoveryReport(database=name, records=changes.total(), part=part, statement_id=statement_id)

@@ -1,7 +1,7 @@
-"""Compares the definition of a database in a snapshot with the live one. Pure.
+"""Compares a snapshot's schema with the live schema before a partial recovery. This module does no I/O.
 
-Old record ids are safe only if both definitions are of the same database. If they are, dropped classes and record
-clusters can come back under their old ids, because the cluster never gives a position out twice.
+Reusing old record ids is safe only if both schemas belong to the same database. In that case, dropped classes and
+record clusters can be recreated under their old ids, because the cluster never assigns a position twice.
 """
 
 from __future__ import annotations
@@ -25,54 +25,58 @@ from quiesce_core.snapshot.manifest import Ancestor, Manifest
 
 
 def find_lineage_problem(manifest: Manifest, lineage: Lineage) -> str:
-    """Return why a snapshot is no earlier state of this cluster, or an empty string."""
+    """Return why a snapshot is not an earlier state of this cluster, or an empty string if it is."""
     if manifest.cluster_id == lineage.cluster_id:
         return ""
     if not lineage.descends_from(manifest.cluster_id):
-        return f"the snapshot is of another cluster, {manifest.cluster_name} ({manifest.cluster_id})"
+        return f"the snapshot belongs to another cluster, {manifest.cluster_name} ({manifest.cluster_id})"
     if not lineage.includes(manifest):
         return "the snapshot is newer than the one from which this cluster was restored"
-    is_restored_one = lineage.ancestors[0] == Ancestor(manifest.cluster_id, manifest.log_position.index)
-    if not is_restored_one and not manifest.source.has_full_state:
-        return "the snapshot does not record which ids were used, and a restore since then may have used them again"
+    is_restore_source = lineage.ancestors[0] == Ancestor(manifest.cluster_id, manifest.log_position.index)
+    if not is_restore_source and not manifest.source.has_full_state:
+        return "the snapshot does not record which ids were used, and they may have been reused after a later restore"
     return ""
 
 
 def find_identity_problem(old: Schema, live: Schema) -> str:
-    """Return why the live database does not continue the one in a snapshot of its lineage, or an empty string."""
+    """Return why the live database is not a later state of the snapshot's database, or an empty string if it is."""
     if old.id != live.id:
         return f"database `{live.name}` was created or replaced after the snapshot (its id is {live.id}, not {old.id})"
     for cluster_id, cluster in old.clusters.items():
         if cluster_id in live.clusters and live.clusters[cluster_id].next_position < cluster.next_position:
-            return f"record cluster {cluster_id} has given out fewer ids than in the snapshot, so it was set back"
+            return f"record cluster {cluster_id} has assigned fewer ids than in the snapshot, so it was rolled back"
     return ""
 
 
 def find_owner_problem(old: Schema, live: Schema, cluster_ids: Iterable[int]) -> str:
-    """Return why the records of some record clusters would get another class, or an empty string."""
+    """Describe the first of the record clusters that now belongs to a different class, or return an empty string."""
     for cluster_id in sorted(live.clusters.keys() & cluster_ids):
-        old_owner, live_owner = (
-            f"class `{schema.owners[cluster_id].name}`" if cluster_id in schema.owners else "no class"
-            for schema in (old, live)
-        )
+        old_owner = _describe_owner(old, cluster_id)
+        live_owner = _describe_owner(live, cluster_id)
         if to_lower_case(old_owner) != to_lower_case(live_owner):
-            return f"record cluster {cluster_id} belonged to {old_owner}, and belongs to {live_owner} now"
+            return f"record cluster {cluster_id} belonged to {old_owner}, but now belongs to {live_owner}"
     return ""
+
+
+def _describe_owner(schema: Schema, cluster_id: int) -> str:
+    return f"class `{schema.owners[cluster_id].name}`" if cluster_id in schema.owners else "no class"
 
 
 def plan_missing_schema(
     old: Schema, live: Schema, class_names: Iterable[str], cluster_ids: Collection[int]
 ) -> list[SchemaChange]:
-    """Return the changes that bring back those of some classes and record clusters that were dropped.
+    """Return the schema changes that recreate any of the given classes and record clusters that were dropped.
 
-    A class comes back with its record clusters, properties, indexes and missing super-classes. A class that exists
-    keeps today's definition. If it was dropped and created again, it gets the old record clusters in addition.
+    A class is recreated with its record clusters, properties, indexes and missing super-classes. An existing class
+    keeps its current definition. If it was dropped and created again, the old record clusters are added to it.
     """
     dropped_ids = old.clusters.keys() - live.clusters.keys()
     needed_ids = dropped_ids.intersection(cluster_ids)
     owners = [old.owners[cluster_id].name for cluster_id in needed_ids if cluster_id in old.owners]
     classes = _collect_missing_classes(old, live, [*class_names, *owners])
-    needed_ids |= dropped_ids & {cluster_id for definition in classes.values() for cluster_id in definition.cluster_ids}
+    for definition in classes.values():
+        needed_ids |= dropped_ids.intersection(definition.cluster_ids)
+
     changes: list[SchemaChange] = []
     used_names = {to_lower_case(cluster.name) for cluster in live.clusters.values()}
     for cluster_id in sorted(needed_ids):
@@ -85,21 +89,23 @@ def plan_missing_schema(
             SchemaChange(
                 reserve_ids=ReserveIds(cluster=cluster_id, next_position=old.clusters[cluster_id].next_position)
             ),
-            # After this change the nodes accept what only an import can bring, such as a full-text index.
+            # After this change, the nodes accept definitions that only imports may create, such as full-text indexes.
             SchemaChange(publish_cluster=name),
         )
-        if (owner := old.owners.get(cluster_id)) is not None and owner.name not in classes:
+        owner = old.owners.get(cluster_id)
+        if owner is not None and owner.name not in classes:
             changes.append(SchemaChange(add_cluster=AddRecordCluster(class_name=owner.name, cluster=name)))
+
     changes += (SchemaChange(create_class=_keep_clusters(classes[name], needed_ids)) for name in sorted(classes))
     changes += (SchemaChange(create_index=index) for index in old.definition.indexes if index.class_name in classes)
     return changes
 
 
 def preview_schema(live: Schema, changes: Iterable[SchemaChange]) -> CompiledSchema:
-    """Return the schema after some changes. The ids of new indexes may differ in the cluster.
+    """Return the schema that the changes would produce. The cluster may assign different ids to new indexes.
 
     Raises:
-        InvalidSchemaChange: the nodes would refuse them, for example because the name of an index is taken.
+        InvalidSchemaChange: the nodes would reject the changes, for example because an index name is taken.
     """
     changes = list(changes)
     definition: Database = live.definition
@@ -109,6 +115,7 @@ def preview_schema(live: Schema, changes: Iterable[SchemaChange]) -> CompiledSch
 
 
 def _collect_missing_classes(old: Schema, live: Schema, names: list[str]) -> dict[str, ClassDefinition]:
+    """Return the old definitions of the named classes and their super-classes, where missing. Consumes `names`."""
     classes = {}
     while names:
         definition = old.get_class(names.pop())
@@ -119,7 +126,7 @@ def _collect_missing_classes(old: Schema, live: Schema, names: list[str]) -> dic
 
 
 def _keep_clusters(definition: ClassDefinition, cluster_ids: Collection[int]) -> ClassDefinition:
-    """Return a class without the record clusters whose ids are in use for something else."""
+    """Return a copy of a class with only the given record clusters. The ids of the others are in use elsewhere."""
     reduced = ClassDefinition()
     reduced.CopyFrom(definition)
     reduced.cluster_ids[:] = [cluster_id for cluster_id in definition.cluster_ids if cluster_id in cluster_ids]

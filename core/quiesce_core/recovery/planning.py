@@ -1,23 +1,27 @@
-"""Decides what one write of a recovery changes. Pure: old and live records in, changes out.
+"""The planner of partial recoveries and undos: turns tasks and live records into the changes of one write.
 
-The rules:
+A *task* describes the desired state of one record (`RecordTask`) or of one link (`LinkTask`). A *bag* is a vertex
+field that lists edges, and the *ends* of an edge are its two vertices: see `vertices.py`. The planner does no I/O.
+`writer.py` reads the records that `list_ids_to_read` asks for, calls `plan_write`, and applies the result.
 
-* A missing record is put back. A selected record that exists and differs is a conflict. Only an undo deletes.
-* A vertex that is put back or overwritten keeps its live bags. Then its old edges are added one by one.
-* An edge is added to the bags of both of its ends in the same write. So every write leaves a consistent graph.
-* An edge with a missing end is omitted. For an undo, it is a conflict.
-* A change that the nodes would refuse is a conflict: see `Obstacles`.
+The rules are:
 
-An undo has further tasks, which `tracing.py` makes:
+* A missing record is put back. A selected record that exists but differs is a conflict. Only an undo deletes records.
+* A vertex that is put back or overwritten keeps its live bags. Its old edges are then added one by one.
+* An edge is added to the bags of both ends in the same write, so every write leaves the graph consistent.
+* An edge with a missing end is omitted. In an undo, it is a conflict.
+* A change that the nodes would reject is a conflict: see `Obstacles`.
 
-* Fields get their old values one by one. A field that was changed after the statement is a conflict.
-* A record that the statement has created is deleted. It is a conflict if it was changed since. An edge leaves the bags
-  of its ends in the same write, and a vertex is deleted only without edges or together with them.
-* A record that was deleted since is a conflict, and stays deleted.
+The tasks of an undo come from `tracing.py`, and follow these additional rules:
 
-`overwrite` wins only over later values and later edges. It skips all other conflicts.
+* Each field is reverted separately. A field that was changed after the statement is a conflict.
+* A record that the statement created is deleted, or is a conflict if it was changed later. A deleted edge is removed
+  from the bags of its ends in the same write. A vertex is deleted only after its edges, or together with them.
+* A record that was deleted later is a conflict, and stays deleted.
 
-The result does not depend on how the tasks are divided into writes, if their order stays: see `Stage`.
+`--on-conflict overwrite` overrides only later values and later edges. It skips all other conflicts.
+
+The result does not depend on how the tasks are split into writes, as long as their order is preserved: see `Stage`.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ from quiesce_core.recovery.vertices import OPPOSITE_DIRECTIONS, GraphSchema, Mut
 
 
 class Stage(IntEnum):
-    """The order of the tasks."""
+    """The order in which tasks run."""
 
     EDGE_DELETIONS = 0
     RECORDS = 1
@@ -60,26 +64,28 @@ class Stage(IntEnum):
 
 
 class Reversal(NamedTuple):
-    """What is left to undo in a record. A writer is a later statement, or 0 for none."""
+    """What remains to be undone in one record. A *writer* is the id of a later statement, or 0 if there is none."""
 
-    # The last version in the archive, even if the record was deleted then.
+    # The last version in the archive, even if the record was deleted afterwards.
     latest: RawRecord
-    # The fields to revert, without bags.
+    # The fields to revert, excluding bags, each with the writer that changed it later.
     field_writers: dict[str, int]
-    # The old record, with the values that these writers have given to the fields. None: there is no writer.
+    # The old record, but with the values that those writers assigned. None if no field has a writer.
     with_later_values: RawRecord | None
-    # Whether the record existed before the statements. None: they have not changed that.
+    # Whether the record existed before the undone statements. None if no creation or deletion remains to be undone.
     existed: bool | None
-    # The record is missing because of the statements.
+    # Whether the record is missing because of the undone statements.
     puts_back: bool
-    # Who has deleted or recovered the record since.
+    # The writer that later deleted or recovered the record.
     record_writer: int
 
 
 class RecordTask(NamedTuple):
-    """A record as it was. If it is not `selected`, an edge or a link brings it, and only if it is missing.
+    """A task to return a record to its old state.
 
-    With a `reversal`, only some of its fields come back. Or it is deleted, and `record` is its first version.
+    A record that is not `selected` was reached through an edge or a link, and is recovered only if it is missing.
+    In an undo, `reversal` specifies the fields to revert. If the undo deletes the record, `record` is its first
+    version.
     """
 
     record: RawRecord
@@ -88,14 +94,14 @@ class RecordTask(NamedTuple):
 
     @property
     def deletes(self) -> bool:
-        """Whether the record must go."""
+        """Whether the task deletes the record, because an undone statement created it."""
         return self.reversal is not None and self.reversal.existed is False
 
 
 class LinkTask(NamedTuple):
-    """A link that a bag had `times` times: to an edge that still exists, or to the other end of a lightweight edge.
+    """A task to make a bag of `vertex` list `target` at least `times` times or, with `at_most`, at most that often.
 
-    The bag gets the link at least so often. With `at_most`, it loses the further ones.
+    The target is an edge record that still exists, or the other end of a lightweight edge.
     """
 
     vertex: RID
@@ -109,9 +115,10 @@ PartTask = RecordTask | LinkTask
 
 
 class PlannedChange(NamedTuple):
-    """A record to write. `before` is None if it is missing. Then `after` has the version of the old record.
+    """A record to write, with its live state `before` and its new state `after`.
 
-    `after` is None if the record is deleted.
+    `before` is None if the record is missing, and `after` then carries the version of the old record. `after` is None
+    if the record is to be deleted.
     """
 
     rid: RID
@@ -126,7 +133,7 @@ class PlannedChange(NamedTuple):
 
 
 class PlanNote(NamedTuple):
-    """Why a record is not written, or what else the user should know about it. `detail` has no values of records."""
+    """A remark for the user about one record, such as why it is skipped. `detail` never contains record values."""
 
     rid: RID
     action: RecordAction.ValueType
@@ -141,78 +148,95 @@ class WritePlan:
     # The changes rely on these records, which must not change before the write.
     expected: list[RawRecord] = field(default_factory=list)
     notes: list[PlanNote] = field(default_factory=list)
-    # The tasks that cause the changes. The others need no write.
+    # The tasks that caused the changes. All other tasks need no write.
     effective_tasks: list[PartTask] = field(default_factory=list)
 
 
 class LaterWrites(NamedTuple):
-    """What the change log tells about a record since an unfinished recovery began to write."""
+    """What happened to a record since an unfinished recovery started writing, according to the change log."""
 
-    # The record had at most this version then. None: it is unknown.
+    # An upper bound for the record's version at that start, or None if unknown.
     start_version: int | None = None
     is_deleted: bool = False
 
 
-# Why the nodes would refuse an action on a record, or the old value of a field of this name. `checks.py` finds them.
+# The changes that the nodes would reject, each with the reason. The key is a record id, plus either the rejected action
+# or the name of a field that cannot be reverted. `checks.py` finds them.
 Obstacles = dict[tuple[RID, RecordAction.ValueType | str], str]
 
 
 @dataclass(frozen=True, slots=True)
 class PlanRules:
-    """What all writes of a recovery have in common. `find_old_record` returns the record of a task, or None."""
+    """The settings and worksheet lookups that all writes of a recovery share."""
 
     graph: GraphSchema
     on_conflict: OnConflict.ValueType
+    # Returns the old record, or None if there is no task for this id.
     find_old_record: Callable[[RID], RawRecord | None]
     find_later_writes: Callable[[RID], LaterWrites]
     is_undo: bool
-    # That of an unfinished run, which this one continues: see `RecoveryAttempt`.
+    # The version floor of the unfinished run that this run continues, or 0. See `RecoveryAttempt`.
     version_floor: int
     obstacles: Obstacles = field(default_factory=dict)
 
     @property
     def conflict_action(self) -> RecordAction.ValueType:
-        """The note for a conflict that is not overwritten."""
+        """The action to report for a conflict that is not overwritten."""
         is_skipped = self.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
         return RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT
 
     def is_recovered(self, task: RecordTask, current: RawRecord) -> bool:
-        """Return whether an unfinished run has dealt with a record. Then its differences are later work."""
+        """Return whether an unfinished run already handled a record. If so, any differences are later work."""
         if not self.version_floor:
             return False
         was_unchanged = self.find_later_writes(current.rid).start_version == task.record.version
-        # With `fail`, that run has begun to write only because no selected record differed.
+        # With `--on-conflict fail`, that run could only start writing if no selected record differed.
         was_equal = was_unchanged or self.conflict_action == RECORD_ACTION_CONFLICT
         return (task.selected and was_equal) or current.version >= self.version_floor
 
 
 def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, RawRecord], rules: PlanRules) -> set[RID]:
-    """Return the ids of the live records that `plan_write` needs. Call it again with them: an edge may have moved."""
+    """Return the ids of the live records that `plan_write` needs, given the `live` records read so far.
+
+    Call it repeatedly until it returns no new ids, because a live edge may have different ends than its old version.
+    """
+    return {rid for task in tasks for rid in _iterate_task_ids(task, live, rules) if is_record_id(rid)}
+
+
+def _iterate_task_ids(task: PartTask, live: Mapping[RID, RawRecord], rules: PlanRules) -> Iterator[RID]:
+    """Yield the ids of all records that a recovery task may touch, so that they can be read before it is planned.
+
+    These are the task's own records and, for an edge, the vertices at both ends of every known version. `live`
+    contains the current records that have been read so far. An id may be yielded more than once.
+    """
     graph = rules.graph
+    if isinstance(task, LinkTask):
+        rid = task.target
+        yield task.vertex
+    else:
+        rid = task.record.rid
+        later_states = (task.reversal.latest, task.reversal.with_later_values) if task.reversal else ()
+        for state in (task.record, *later_states):
+            if state is not None:
+                yield from graph.find_ends(state).values()
+    yield rid
 
-    def iterate_ids(task: PartTask) -> Iterator[RID]:
-        if isinstance(task, LinkTask):
-            rid = task.target
-            yield task.vertex
-        else:
-            rid = task.record.rid
-            later_states = (task.reversal.latest, task.reversal.with_later_values) if task.reversal else ()
-            for state in (task.record, *later_states):
-                yield from () if state is None else graph.find_ends(state).values()
-        yield rid
-        # A task attaches an edge to both ends, so its effect must not depend on what other tasks read.
-        if (current := live.get(rid)) is not None:
-            yield from graph.find_ends(current).values()
-            if isinstance(task, RecordTask) and task.deletes and rules.on_conflict == ON_CONFLICT_OVERWRITE:
-                for bag in MutableVertex(current, graph).bags.values() if graph.is_vertex(current) else ():
-                    yield from bag
-                    yield from (end for link in bag if link in live for end in graph.find_ends(live[link]).values())
+    current = live.get(rid)
+    if current is None:
+        return
+    # A task attaches an edge to both live ends. Its effect must not depend on whether other tasks read them.
+    yield from graph.find_ends(current).values()
 
-    return {rid for task in tasks for rid in iterate_ids(task) if is_record_id(rid)}
+    # With `overwrite`, deleting a vertex also deletes its edges, which modifies its neighbours.
+    is_deletion = isinstance(task, RecordTask) and task.deletes
+    if is_deletion and rules.on_conflict == ON_CONFLICT_OVERWRITE and graph.is_vertex(current):
+        for bag in MutableVertex(current, graph).bags.values():
+            yield from bag
+            yield from (end for link in bag if link in live for end in graph.find_ends(live[link]).values())
 
 
 def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, RawRecord], rules: PlanRules) -> WritePlan:
-    """Return the write that does some tasks. `live` has the records of `list_ids_to_read` that exist."""
+    """Plan one write that performs the tasks. `live` must contain all existing records from `list_ids_to_read`."""
     notes: list[PlanNote] = []
     while True:
         planner = _WritePlanner(live, rules)
@@ -224,33 +248,34 @@ def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, RawRecord], rules: 
                 allowed_tasks.append(task)
         if len(allowed_tasks) == len(tasks):
             return planner.finish(notes)
-        # A task is done in all of its records or in none, so that no edge gets only one end.
+        # Start over without the rejected tasks. A partly applied task could leave an edge with only one end.
         tasks = allowed_tasks
 
 
 def _list_sides(link: LinkTask) -> list[tuple[RID, str, RID]]:
-    """Return the vertex, the bag and the listed record for both ends of a lightweight edge."""
+    """Return `(vertex, bag name, target)` for each of the two ends of a lightweight edge."""
     direction, _, label = link.bag.partition("_")
-    return [link[:3], (link.target, f"{OPPOSITE_DIRECTIONS[direction]}_{label}", link.vertex)]
+    opposite_bag = f"{OPPOSITE_DIRECTIONS[direction]}_{label}"
+    return [(link.vertex, link.bag, link.target), (link.target, opposite_bag, link.vertex)]
 
 
-def _name_writer(statement_id: int) -> str:
+def _describe_writer(statement_id: int) -> str:
     return f"statement {format_statement_id(statement_id)}" if statement_id else "a later write"
 
 
-def _list_names(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
 class _WritePlanner:
-    """Applies tasks to a copy of the live records."""
+    """Applies tasks to an in-memory copy of the live records. `finish` returns the resulting changes."""
 
     def __init__(self, live: Mapping[RID, RawRecord], rules: PlanRules) -> None:
         self._plan = WritePlan()
         self._live = live
         self._rules = rules
         self._graph = rules.graph
-        # The state after the tasks so far. The bags of a vertex are in `_vertices`, after their first use.
+        # The records after the tasks so far. Once a vertex is decoded, its current bags are in `_vertices` instead.
         self._records = dict(live)
         self._vertices: dict[RID, MutableVertex | None] = {}
         self._old_vertices: dict[RID, MutableVertex | None] = {}
@@ -260,16 +285,20 @@ class _WritePlanner:
         self._task_actions: list[tuple[RID, RecordAction.ValueType]] = []
 
     def run_task(self, task: PartTask) -> PlanNote | None:
-        """Apply a task. Return a note if it meets an obstacle: then the plan must be made again, without it."""
+        """Apply a task. If it hits an obstacle, return a note; the caller must then plan again without this task."""
         self._task_actions.clear()
         if isinstance(task, LinkTask):
-            (self._remove_link if task.at_most else self._recover_link)(task)
+            if task.at_most:
+                self._remove_link(task)
+            else:
+                self._recover_link(task)
         elif task.reversal is None:
             self._recover_record(task)
         else:
             self._undo_record(task, task.reversal)
         if self._task_actions:
             self._plan.effective_tasks.append(task)
+
         subject = task.target if isinstance(task, LinkTask) else task.record.rid
         for rid, action in self._task_actions:
             if detail := self._rules.obstacles.get((rid, action)):
@@ -278,13 +307,23 @@ class _WritePlanner:
         return None
 
     def _recover_record(self, task: RecordTask) -> None:
+        """Put a missing record back. If a selected record exists but differs, overwrite it or report a conflict.
+
+        A record that is not `selected` was only reached through a link, and is never overwritten. A nonzero
+        `version_floor` means that an unfinished run came before. What clients have written since then is kept.
+        """
         old = task.record
-        current = self._records.get(task.record.rid)
-        if current is None and self._rules.version_floor and self._rules.find_later_writes(old.rid).is_deleted:
-            self._add_note(old.rid, RECORD_ACTION_SKIP, "it was deleted after the unfinished recovery began")
-        elif current is None:
-            self._store_record(None, old, RECORD_ACTION_PUT_BACK)
-        elif not (task.selected and (differences := self._graph.list_differences(current, old))):
+        current = self._records.get(old.rid)
+        if current is None:
+            if self._rules.version_floor and self._rules.find_later_writes(old.rid).is_deleted:
+                self._add_note(old.rid, RECORD_ACTION_SKIP, "it was deleted after the unfinished recovery began")
+            else:
+                self._store_record(None, old, RECORD_ACTION_PUT_BACK)
+            return
+
+        differences = self._graph.list_differences(current, old) if task.selected else []
+        if not differences:
+            # The record stays as it is. But if it is an edge, it may be missing from its vertices' edge lists.
             self._attach_edge(current)
         elif self._rules.is_recovered(task, current):
             self._add_note(old.rid, RECORD_ACTION_WRITTEN_SINCE, "after the unfinished recovery")
@@ -292,42 +331,61 @@ class _WritePlanner:
         elif self._rules.on_conflict == ON_CONFLICT_OVERWRITE:
             self._store_record(current, old, RECORD_ACTION_OVERWRITE)
         else:
-            self._add_conflict(old.rid, f"it differs in {_list_names(field.name for field in differences)}")
+            names = _format_names(field.name for field in differences)
+            self._add_conflict(old.rid, f"it differs in {names}")
 
     def _undo_record(self, task: RecordTask, reversal: Reversal) -> None:
+        """Undo the statements in one record: delete it, put it back, or revert its fields."""
         old = task.record
-        current = self._records.get(task.record.rid)
+        current = self._records.get(old.rid)
         if current is None and not reversal.puts_back:
+            # A later statement deleted the record. It stays deleted, which is a conflict if anything is left to undo.
             if reversal.existed is not None or reversal.field_writers:
-                dropped_class = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
-                self._add_conflict(old.rid, dropped_class or f"{_name_writer(reversal.record_writer)} has deleted it")
+                drop_detail = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
+                self._add_conflict(old.rid, drop_detail or f"{_describe_writer(reversal.record_writer)} deleted it")
         elif task.deletes and self._may_delete(current, reversal):
+            # The undone statements created the record.
             if current is not None:
                 self._delete_with_edges(current)
         elif current is None or reversal.puts_back:
-            self._recover_record(RecordTask(self._revert_fields(reversal.latest, old, reversal), selected=True))
-        elif reversal.field_writers and (reverted := self._revert_fields(current, old, reversal)) is not current:
-            self._store_record(current, reverted, RECORD_ACTION_REVERT)
+            # The undone statements deleted the record, and may have updated it first.
+            reverted = self._revert_fields(reversal.latest, old, reversal)
+            self._recover_record(RecordTask(reverted, selected=True))
+        elif reversal.field_writers:
+            reverted = self._revert_fields(current, old, reversal)
+            if reverted is not current:
+                self._store_record(current, reverted, RECORD_ACTION_REVERT)
 
     def _revert_fields(self, current: RawRecord, old: RawRecord, reversal: Reversal) -> RawRecord:
-        """Return a record with its old values, as far as conflicts allow. Return `current` if nothing changes."""
+        """Return `current` with the fields that the undone statements changed reset to their values in `old`.
+
+        A field that a later write also changed is reported as a conflict, and keeps the later value unless the undo
+        overwrites. If no field is reverted, the result is the `current` object itself.
+        """
+        # Maps each field to revert to the id of a later statement that also changed it, or to 0.
+        writers = reversal.field_writers
+        # Never replace a field that now holds edges.
+        has_edge_writes = any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers)
+        vertex = self._get_vertex(current.rid) if has_edge_writes else None
+        names = [name for name in writers if vertex is None or name not in vertex.bags]
 
         def list_different(left: RawRecord, right: RawRecord) -> list[str]:
             return [difference.name for difference in compare_fields(left, right, names)]
 
-        # A field that holds edges now is never replaced.
-        writers = reversal.field_writers
-        has_edge_writes = any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers)
-        vertex = self._get_vertex(current.rid) if has_edge_writes else None
-        names = [name for name in writers if vertex is None or name not in vertex.bags]
+        # The target is the old record plus all later writes. Writes that are not archived yet show only in `current`.
         target = old if reversal.with_later_values is None else reversal.with_later_values
-        # The archive may lack the latest writes, so the live values count, too.
-        changed_names = list_different(current, reversal.latest)
-        target = copy_fields(target, current, changed_names)
-        # Even a write of the old value is a conflict: an account may have passed on the money that it got by mistake.
-        if conflicts := [name for name in names if writers[name] or name in changed_names]:
-            detail = f"{_name_writer(writers[conflicts[0]])} has changed {_list_names(conflicts)}"
-            target = old if self._resolve_conflict(current.rid, detail) else target
+        unarchived_names = list_different(current, reversal.latest)
+        target = copy_fields(target, current, unarchived_names)
+
+        # Even a later write of the old value is a conflict: an account may have passed on money received by mistake.
+        conflicts = [name for name in names if writers[name] or name in unarchived_names]
+        if conflicts:
+            detail = f"{_describe_writer(writers[conflicts[0]])} changed {_format_names(conflicts)}"
+            overwrites = self._resolve_conflict(current.rid, detail)
+            if overwrites:
+                target = old
+
+        # Skip the fields whose old value the nodes would reject, for example because of a unique index.
         reverted_names = []
         for name in list_different(current, target):
             if obstacle := self._rules.obstacles.get((current.rid, name)):
@@ -337,20 +395,28 @@ class _WritePlanner:
         return copy_fields(current, target, reverted_names)
 
     def _may_delete(self, current: RawRecord | None, reversal: Reversal) -> bool:
-        """Return whether a created record can go. Earlier tasks have removed the edges that the statements created."""
+        """Return whether a record that the undone statements created may be deleted, and report any conflict.
+
+        Earlier tasks have already removed the edges that those statements created, so a remaining edge is a conflict.
+        """
         rid = reversal.latest.rid
         writer = next(filter(None, reversal.field_writers.values()), reversal.record_writer)
         if writer or (current is not None and self._graph.list_differences(current, reversal.latest)):
-            return self._resolve_conflict(rid, f"{_name_writer(writer)} has changed it")
-        links = self._list_bag_links(rid)
-        return not links or self._resolve_conflict(rid, f"it still has the edge {links[0][1]}")
+            return self._resolve_conflict(rid, f"{_describe_writer(writer)} changed it")
+        if links := self._list_bag_links(rid):
+            _, edge = links[0]
+            return self._resolve_conflict(rid, f"it still has the edge {edge}")
+        return True
 
     def _list_bag_links(self, rid: RID) -> list[tuple[str, RID]]:
+        """Return `(bag name, target)` for each link in the bags of a vertex. Other records have none."""
         vertex = self._get_vertex(rid)
-        return [] if vertex is None else [(name, target) for name, bag in vertex.bags.items() for target in bag]
+        if vertex is None:
+            return []
+        return [(name, target) for name, bag in vertex.bags.items() for target in bag]
 
     def _resolve_conflict(self, rid: RID, detail: str) -> bool:
-        """Note a conflict of an undo with a later write. Return whether that write is overwritten."""
+        """Report that the undo conflicts with a later write, and return whether to overwrite that write."""
         overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
         self._add_note(rid, RECORD_ACTION_OVERWRITE if overwrites else self._rules.conflict_action, detail)
         return overwrites
@@ -361,16 +427,17 @@ class _WritePlanner:
             if edge is not None and record.rid in self._graph.find_ends(edge).values():
                 self._delete_record(edge)
             else:
-                self._remove_link(LinkTask(record.rid, bag, target, 0))
+                self._remove_link(LinkTask(record.rid, bag, target, times=0))
         self._delete_record(record)
 
     def _delete_record(self, record: RawRecord) -> None:
-        self._detach_edge(record, {})
+        self._detach_edge(record, remaining_ends={})
         del self._records[record.rid]
         self._vertices.pop(record.rid, None)
         self._add_action(record.rid, RECORD_ACTION_DELETE)
 
     def _store_record(self, current: RawRecord | None, old: RawRecord, action: RecordAction.ValueType) -> None:
+        """Replace `current` with `old`. A vertex keeps its current bags, and an edge moves back to its old ends."""
         graph = self._graph
         if problem := self._find_end_problem(old):
             self._omit_edge(old.rid, problem)
@@ -384,53 +451,64 @@ class _WritePlanner:
         self._records[old.rid] = old
         self._add_action(old.rid, action)
         self._attach_edge(old)
-        # An edge that keeps its ends must not fail because clients write to them.
+        # Require unchanged ends only for a new or moved edge. Other edges must not fail when clients write to an end.
         if current is None or graph.find_ends(current) != graph.find_ends(old):
             self._expected.update(graph.find_ends(old).values())
 
     def _recover_link(self, link: LinkTask) -> None:
+        """Add a link back to its bag, or report why the edge cannot be recovered."""
         target = self._records.get(link.target)
         is_edge = self._graph.is_edge(link.target)
         if link.vertex not in self._records:
-            # Only a lightweight edge has no task of its own that reports the missing end.
+            # An edge record has its own task, which reports the missing end. A lightweight edge does not.
             if not is_edge:
                 self._omit_edge(link.vertex, f"it is missing, and had an edge to {link.target}")
         elif target is None:
             self._omit_edge(link.target, f"it is missing, and {link.vertex} had an edge to it")
         elif not is_edge:
             self._recover_lightweight_edge(link)
-        elif self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex:
+        elif self._is_end_of(link, target):
             self._attach_edge(target)
-        # In an undo, the task of an edge knows whether its move is a conflict.
+        # The edge was moved. If it has its own undo task, that task decides whether the move is a conflict.
         elif not self._rules.is_undo or self._rules.find_old_record(link.target) is None:
-            self._omit_edge(link.target, f"the edge no longer joins {link.vertex}")
+            self._omit_edge(link.target, f"the edge is no longer connected to {link.vertex}")
+
+    def _is_end_of(self, link: LinkTask, edge: RawRecord) -> bool:
+        """Return whether the link's vertex is the end of `edge` in the direction of the link's bag."""
+        direction = link.bag.partition("_")[0]
+        return self._graph.find_ends(edge).get(direction) == link.vertex
 
     def _recover_lightweight_edge(self, link: LinkTask) -> None:
         for rid, bag, _ in _list_sides(link):
             if (vertex := self._get_vertex(rid)) is not None and not vertex.accepts_links(bag):
-                self._omit_edge(link.target, f"field `{bag}` of {rid} holds another value")
+                self._omit_edge(link.target, f"field `{bag}` of {rid} holds a value other than edges")
                 return
         for side in _list_sides(link):
             self._add_links(*side, link.times)
 
     def _remove_link(self, link: LinkTask) -> None:
+        """Reduce a link to at most `link.times` occurrences, at both ends if it is a lightweight edge."""
         target = self._records.get(link.target)
-        # The end of an edge must list it.
-        is_end = target is not None and self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex
-        times = max(link.times, int(is_end))
+        times = link.times
+        if target is not None and self._is_end_of(link, target):
+            # As long as an edge record exists, its ends must list it.
+            times = max(times, 1)
         for rid, bag, listed in _list_sides(link):
             if (vertex := self._get_vertex(rid)) is not None and vertex.count_links(bag, listed) > times:
                 vertex.set_link_count(bag, listed, times)
                 self._add_action(rid, RECORD_ACTION_RELINK)
-                self._expected.update([] if target is None else [link.target])
+                if target is not None:
+                    self._expected.add(link.target)
 
     def finish(self, refusals: list[PlanNote]) -> WritePlan:
-        # A record keeps its first note, and the others may only be consequences of a refusal.
+        """Return the plan, with one change for each modified record. `refusals` are the notes of rejected tasks."""
+        # Refusals come first, because only a record's first note is kept, and the others may be mere consequences.
         self._plan.notes[:0] = refusals
         for rid, action in self._actions.items():
             before = self._live.get(rid)
             after = self._records.get(rid)
-            if after is not None and (vertex := self._vertices.get(rid)) is not None:
+            vertex = self._vertices.get(rid)
+            if after is not None and vertex is not None:
                 after = replace(after, body=vertex.encode(self._get_old_vertex(rid)))
             if before is not None or after is not None:
                 self._plan.changes.append(PlannedChange(rid, action, before, after))
@@ -449,41 +527,45 @@ class _WritePlanner:
         self._add_note(rid, self._rules.conflict_action, detail)
 
     def _omit_edge(self, rid: RID, detail: str) -> None:
-        # The user of a recovery has not selected the other end. But an undo must revert all of its statements.
+        # A recovery may omit an edge whose other end the user did not select. An undo must revert its statements
+        # completely, so there it is a conflict.
         self._add_note(rid, self._rules.conflict_action if self._rules.is_undo else RECORD_ACTION_OMIT, detail)
 
     def _find_end_problem(self, edge: RawRecord) -> str:
-        """Return why an edge would be broken, or an empty string."""
+        """Return why an edge cannot be attached to its ends, or an empty string if it can."""
         for direction, end in self._graph.find_ends(edge).items():
             if end not in self._records:
                 return f"its end {end} is missing"
             bag = self._choose_bag(edge.rid, direction, end)
             if (vertex := self._get_vertex(end)) is not None and not vertex.accepts_links(bag):
-                return f"field `{bag}` of its end {end} holds another value"
+                return f"field `{bag}` of its end {end} holds a value other than edges"
         return ""
 
     def _attach_edge(self, edge: RawRecord) -> None:
-        """Let the ends of an edge name it. Other records have no ends."""
+        """Add an edge to the bags of its ends where it is missing. Does nothing if the record is not an edge."""
         for direction, end in self._graph.find_ends(edge).items():
             vertex = self._get_vertex(end)
             if vertex is not None and vertex.find_bag(direction, edge.rid) is None:
-                self._add_links(end, self._choose_bag(edge.rid, direction, end), edge.rid, 1)
+                self._add_links(end, self._choose_bag(edge.rid, direction, end), edge.rid, times=1)
 
     def _detach_edge(self, current: RawRecord, remaining_ends: Mapping[str, RID]) -> None:
+        """Remove an edge from the bags of its ends, except for `remaining_ends`, which is keyed by direction."""
         for direction, end in self._graph.find_ends(current).items():
-            vertex = None if end == remaining_ends.get(direction) else self._get_vertex(end)
+            if end == remaining_ends.get(direction):
+                continue
+            vertex = self._get_vertex(end)
             while vertex is not None and (bag := vertex.find_bag(direction, current.rid)) is not None:
                 vertex.set_link_count(bag, current.rid, 0)
                 self._add_action(end, RECORD_ACTION_RELINK)
 
     def _choose_bag(self, edge: RID, direction: str, end: RID) -> str:
-        """Return the bag that named an edge, if that is known. Otherwise return the one that CREATE EDGE uses."""
+        """Return the name of the bag that used to list an edge or, if unknown, the name that CREATE EDGE uses."""
         old_end = self._get_old_vertex(end)
         bag = None if old_end is None else old_end.find_bag(direction, edge)
         return bag or f"{direction}_{self._graph.edge_labels[edge.cluster]}"
 
     def _add_links(self, rid: RID, bag: str, target: RID, times: int) -> None:
-        """Let a bag name a record at least so many times."""
+        """Ensure that a bag of vertex `rid` lists `target` at least `times` times."""
         vertex = self._get_vertex(rid)
         if vertex is not None and vertex.accepts_links(bag) and vertex.count_links(bag, target) < times:
             vertex.set_link_count(bag, target, times)

@@ -1,6 +1,8 @@
-"""Finds the records of a part in a snapshot: the selected ones, their edges, and the records that they link to.
+"""Finds the records for a partial recovery: the selected records, their edges, and the records that they link to.
 
-It reads only the pages that have such records, and all of them before the first write.
+Record ids are first *requested* in the worksheet, and then loaded from the snapshot page by page. Only the pages that
+contain such records are read, and all reads finish before the first write. The *depth* of a record is the number of
+links between the selection and that record.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import TypeVar
 
 from quiesce import reasons
@@ -32,14 +34,14 @@ Item = TypeVar("Item")
 
 
 def check_selection(selection: RecoverySelection) -> None:
-    """Check the form of a selection. Raises InvalidRequest."""
+    """Raise InvalidRequest if a selection is malformed."""
     if selection.where and not selection.classes:
-        raise InvalidRequest(detail="--where needs --class, which names the records that the condition is tested on")
+        raise InvalidRequest(detail="--where needs --class to specify which records the condition applies to")
     if not selection.classes and not selection.records:
-        raise InvalidRequest(detail="a part needs --class or --record")
+        raise InvalidRequest(detail="a partial recovery needs --class or --record")
     for rid in map(RID.from_proto, selection.records):
         if not is_record_id(rid):
-            raise InvalidRequest(detail=f"no record can have the id {rid}")
+            raise InvalidRequest(detail=f"{rid} is not a valid record id")
 
 
 class PartSelector:
@@ -57,17 +59,18 @@ class PartSelector:
         self._attempt = attempt
 
     async def select_records(self, selection: RecoverySelection) -> None:
-        """Add the records that the user has selected.
+        """Add a task for each record that the user selected: by id, by condition, or as part of a whole class.
 
         Raises:
-            NotInSnapshot: the snapshot lacks a class or a record.
-            InvalidStatement, ...: the condition cannot be tested.
+            NotInSnapshot: a selected class or record is not in the snapshot.
+            InvalidStatement, ...: the condition cannot be evaluated.
         """
         for name in selection.classes:
             if to_lower_case(name) not in self._schema.classes:
                 raise reasons.not_in_snapshot(database=self._schema.name, item=f"class `{name}`")
+
         named_ids = list(map(RID.from_proto, selection.records))
-        self._sheet.request_records(named_ids, 0, selected=True)
+        self._sheet.request_records(named_ids, depth=0, selected=True)
         if selection.where:
             for name in selection.classes:
                 await self._request_matches(name, selection.where)
@@ -75,17 +78,19 @@ class PartSelector:
         for rid in named_ids:
             if self._sheet.find_old_record(rid) is None:
                 raise reasons.not_in_snapshot(database=self._schema.name, item=f"record {rid}")
+
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_cluster_ids(name)}
+            depth = 0
             async for records in iterate_in_thread(self._source.scan_clusters(clusters)):
                 self._sheet.add_record_tasks(
-                    (RecordTask(record, selected=True), 0, self._choose_stage(record)) for record in records
+                    (RecordTask(record, selected=True), depth, self._choose_stage(record)) for record in records
                 )
 
     async def add_related_records(self, link_depth: int) -> None:
         """Add the edges of the recovered vertices, and missing records that are at most `link_depth` links away.
 
-        An edge does not count as a link. So depth 1 reaches the other end.
+        An edge record has the same depth as its vertex, so depth 1 reaches the vertex at the other end.
         """
         for depth in range(link_depth + 1):
             has_records = False
@@ -103,28 +108,34 @@ class PartSelector:
         return Stage.EDGES if self._graph.is_edge(record.rid) else Stage.RECORDS
 
     async def _request_matches(self, class_name: str, condition: str) -> None:
-        # The line break ends a comment in the condition.
+        # The newline terminates a trailing comment in the condition.
         statement = f"SELECT FROM {quote_identifier_or_keyword(class_name)} WHERE {condition}\n"
         ids = (row.rid for row in run_query(self._source, parse_statement(statement)) if row.rid is not None)
         async for batch in iterate_in_thread(batch_items(ids)):
-            self._sheet.request_records(batch, 0, selected=True)
+            self._sheet.request_records(batch, depth=0, selected=True)
 
     async def _load_requested_records(self) -> None:
-        """Make tasks of the requested records that the snapshot has."""
+        """Read the requested records from the snapshot, and add a task for each record that exists there."""
         requested = self._sheet.list_requested_pages()
         if not requested:
             return
         pages = [page for page in self._source.list_pages() if (page.cluster, page.page) in requested]
         async for records in iterate_in_thread(self._source.read_pages(pages)):
             requests = self._sheet.find_requests(records[0].rid, records[-1].rid)
-            self._sheet.add_record_tasks(
-                (RecordTask(record, request[1]), request[0], self._choose_stage(record))
-                for record in records
-                if (request := requests.get(record.rid)) is not None
-            )
+            tasks = []
+            for record in records:
+                if (request := requests.get(record.rid)) is not None:
+                    depth, selected = request
+                    tasks.append((RecordTask(record, selected), depth, self._choose_stage(record)))
+            self._sheet.add_record_tasks(tasks)
         self._sheet.clear_requests()
 
     async def _request_related_records(self, batch: list[RecordTask], depth: int, *, follow_links: bool) -> None:
+        """Compare a batch of old records with the live database, and schedule the edges that they have lost.
+
+        A missing edge record is requested from the snapshot. An edge that is missing only from its vertex's edge
+        list (bag) gets a link task. With `follow_links`, linked records are requested too, at the next depth.
+        """
         tasks = {task.record.rid: task for task in batch}
         records = {record.rid: record for record, _, _ in batch if follow_links or self._graph.is_vertex(record)}
         bags = {
@@ -132,60 +143,75 @@ class PartSelector:
             for rid, record in records.items()
             if self._graph.is_vertex(record)
         }
-        # The links that a live bag has already.
-        present_links: set[tuple[RID, str, RID]] = set()
+
+        # Find the links that the live vertices still contain, and drop the records that the recovery leaves alone.
+        present_links: set[LinkTask] = set()
         async for current_records in self._live.read_records(records):
             for rid, current in current_records.items():
                 if not self._brings_related_records(tasks[rid], current):
                     del records[rid]
                 elif rid in bags:
                     vertex = MutableVertex(current, self._graph)
-                    present_links.update(
-                        link[:3] for link in _list_links(rid, bags[rid]) if vertex.count_links(*link[1:3]) >= link.times
-                    )
+                    for link in _list_links(rid, bags[rid]):
+                        if vertex.count_links(link.bag, link.target) >= link.times:
+                            present_links.add(link)
+
         links = [link for rid in records if rid in bags for link in _list_links(rid, bags[rid])]
-        missing_edges = await self._live.find_missing(link.target for link in links if self._graph.is_edge(link.target))
+        edge_ids = [link.target for link in links if self._graph.is_edge(link.target)]
+        missing_edges = await self._live.find_missing(edge_ids)
         self._sheet.request_records(missing_edges, depth)
-        # A missing edge adds itself to the bags of its ends.
+        # A missing edge needs no link task, because putting it back also adds it to the bags of its ends.
         self._sheet.add_link_tasks(
-            link for link in links if link.target not in missing_edges and link[:3] not in present_links
+            link for link in links if link.target not in missing_edges and link not in present_links
         )
         if follow_links:
-            targets = {target for record in records.values() for target in list_link_targets(record)}
-            if self._rules.version_floor:
-                # The way to the missing records may lead through those that the unfinished run has put back.
-                self._sheet.request_records((link.target for link in links if self._graph.is_edge(link.target)), depth)
-            else:
-                targets = await self._live.find_missing(targets)
-            self._sheet.request_records(targets, depth + 1)
+            await self._request_link_targets(records.values(), edge_ids, depth)
+
+    async def _request_link_targets(self, records: Iterable[RawRecord], edge_ids: list[RID], depth: int) -> None:
+        """Request the missing records that `records` link to. `edge_ids` are the edges of those `records`."""
+        targets = {target for record in records for target in list_link_targets(record)}
+        if self._rules.version_floor:
+            # Follow existing records too: the path may lead through records that an unfinished run already put back.
+            self._sheet.request_records(edge_ids, depth)
+        else:
+            targets = await self._live.find_missing(targets)
+        self._sheet.request_records(targets, depth + 1)
 
     def _brings_related_records(self, task: RecordTask, current: RawRecord) -> bool:
-        """Return whether a record that exists gets its old edges and links. One that is skipped does not."""
+        """Return whether to recover the old edges and links of an existing record. A skipped record gets none."""
         if self._rules.is_recovered(task, current):
             return True
         overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
         return task.selected and (overwrites or not self._graph.list_differences(current, task.record))
 
     async def _add_newer_edges(self) -> None:
-        """Let recovered vertices name the edges that they got after the snapshot. DROP and TRUNCATE leave those."""
+        """Reconnect the recovered vertices to live edges that were created after the snapshot.
+
+        DROP and TRUNCATE remove vertices but leave their edges. The old vertices do not list the newer edges, so
+        this scans the part of each edge record cluster that was added since the snapshot.
+        """
         live = self._live.schema
-        # Also the vertices that exist, because an interrupted recovery may have put them back without their links.
-        clusters = self._sheet.list_task_clusters() & self._graph.vertex_clusters
-        for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
-            old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
-            after = RID(cluster, old_end - 1) if old_end else None
+        # Include vertices that exist, because an interrupted recovery may have put them back without their links.
+        vertex_clusters = self._sheet.list_task_clusters() & self._graph.vertex_clusters
+        if not vertex_clusters:
+            return
+        for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()):
+            first_new_position = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
+            after = RID(cluster, first_new_position - 1) if first_new_position else None
             scan = self._live.client.raw.scan_packed(live.name, cluster=cluster, after=after, resume=True)
             async with contextlib.aclosing(scan):
                 async for batch in scan:
                     self._attempt.report_progress("select")
-                    self._sheet.add_link_tasks(
-                        LinkTask(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
-                        for edge in unpack_records(batch)
-                        for direction, end in self._graph.find_ends(edge).items()
-                        if end.cluster in clusters
-                        and is_record_id(end)
-                        and self._sheet.find_old_record(end) is not None
-                    )
+                    self._sheet.add_link_tasks(self._link_to_recovered_ends(unpack_records(batch), vertex_clusters))
+
+    def _link_to_recovered_ends(self, edges: Iterable[RawRecord], vertex_clusters: set[int]) -> Iterator[LinkTask]:
+        """Yield a link task for each end of the edges that is part of the recovery."""
+        for edge in edges:
+            label = self._graph.edge_labels[edge.rid.cluster]
+            for direction, end in self._graph.find_ends(edge).items():
+                is_candidate = end.cluster in vertex_clusters and is_record_id(end)
+                if is_candidate and self._sheet.find_old_record(end) is not None:
+                    yield LinkTask(end, f"{direction}_{label}", edge.rid, times=1)
 
 
 def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[LinkTask]:
@@ -193,6 +219,6 @@ def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[LinkTask
 
 
 async def iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item]:
-    """Yield the items of an iterator that blocks. The event loop must stay free for the client, and to cancel."""
+    """Advance a blocking iterator in a thread, so that the event loop stays free for the client and cancellation."""
     while (item := await asyncio.to_thread(next, items, None)) is not None:
         yield item

@@ -1,8 +1,24 @@
-"""Follows one record from just before the selected statements to the end of the archive, and says how to undo them.
+"""Follows one record through the archive to work out how to undo statements in it. This module does no I/O.
 
-The archive has no old values. They come from the version before each selected write. Later versions show who has
-changed the same fields since. A write that was undone does not count, whether it is selected or not: so an interrupted
-undo can run again. Nothing here does any I/O. See docs/decisions/0126.
+The *selected* statements are the statements to undo. `undo.py` creates a `RecordTrace` for each record that they
+wrote, and feeds it every write from just before them to the end of the archive. The archive stores only new values,
+so the trace finds the old values by comparing consecutive versions. It then builds the tasks for `planning.py`.
+
+For each field, the trace keeps a *pending revert*: the value before the selected statements, and the last other
+statement that changed the field afterwards (the *writer*). For example, to undo statement S in `{a: 1, b: 1, c: 1}`:
+
+    write                   pending revert of a    pending revert of b
+    S: SET a = 2, b = 2     to 1                   to 1
+    T: SET b = 3, c = 3     to 1                   to 1, writer T
+    U: undo of T            to 1                   to 1
+    V: undo of S            none                   none
+
+If the archive ends after T, then `a` can be reverted, `b` conflicts with T, and `c` is not traced because S did not
+change it. U removes the conflict, because an undo restores the pending revert from before the change that it reverts.
+By the same rule, nothing is left to do after V. This is why an interrupted undo can simply be run again.
+
+The existence of the record is traced like one more field. Bags (the edge lists of a vertex) are traced link by link
+instead, so that a later edge does not conflict with the undo: see `_LinkTrace`, and docs/decisions/0126.
 """
 
 from __future__ import annotations
@@ -20,9 +36,10 @@ from quiesce_core.recovery.undo_ids import is_recovery, is_undo
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.recovery.vertices import GraphSchema, MutableVertex, is_record_id
 
-# A trace keeps the first and the last changes of a field. The undo of a forgotten change counts as a later write.
+# The maximum number of changes remembered per field. Beyond that, changes in the middle are forgotten, and an undo of
+# a forgotten change is treated as an ordinary later write.
 _MAX_CHANGES = 64
-# The existence of a record is traced like a field that has this value, or is missing.
+# The value of the pseudo-field for the record's existence. The field is missing (None) while the record is missing.
 _EXISTS = StoredField(b"true")
 
 # The name of a bag, and a record that it lists.
@@ -30,13 +47,14 @@ BagLink = tuple[str, RID]
 
 
 class VersionAuthor(NamedTuple):
-    """The statement that has written a version."""
+    """The statement that wrote a version."""
 
     statement_id: int
+    # Whether it is one of the statements to undo.
     is_selected: bool
-    # If it is an undo: the statements that it reverts.
+    # The statements that it reverts, if it is an undo.
     undoes: frozenset[int]
-    # It reverts only selected statements, or other earlier undos.
+    # Whether it is an undo of only selected statements or other such undos, for example an interrupted run.
     is_earlier_undo: bool
 
     @property
@@ -60,12 +78,14 @@ class _PendingRevert(NamedTuple):
 
     # The value before the first selected write.
     original: StoredField | None
-    # The last other statement that has changed the field since, or 0. Its value is kept unless the undo overwrites.
+    # The last unselected statement that changed the field since, or 0. Its value is kept unless the undo overwrites.
     writer: int = 0
     writer_value: StoredField | None = None
 
 
 class _TracedChange(NamedTuple):
+    """One change of a field, with the state before it, so that a later undo of the change can be recognised."""
+
     statement_id: int
     is_selected: bool
     old_value_hash: int
@@ -74,36 +94,55 @@ class _TracedChange(NamedTuple):
 
 @dataclass(slots=True)
 class _FieldTrace:
+    """The history of one field. `pending` is None if there is nothing to undo in it."""
+
     pending: _PendingRevert | None = None
     changes: list[_TracedChange] = field(default_factory=list)
 
     def add_change(
         self, old: StoredField | None, new: StoredField | None, author: VersionAuthor, *, is_covered: bool = False
     ) -> None:
-        """Add a change. `is_covered`: a selected statement has created or deleted the record, and so each field."""
+        """Record that `author` changed the field from `old` to `new`, and update the pending revert.
+
+        `is_covered` is true if a selected statement created or deleted the record, which affects all its fields.
+        """
         change = _TracedChange(author.statement_id, author.is_selected, hash(old), self.pending)
-        pending = self.pending or _PendingRevert(old)
+        pending = self.pending or _PendingRevert(original=old)
         if author.is_selected:
-            # A selected undo is undone like any statement, because it may have overwritten the work of others.
-            self.pending = pending if pending.writer or new != pending.original else None
+            # This includes a selected undo, which may have overwritten the work of others like any statement.
+            is_back_at_original = not pending.writer and new == pending.original
+            self.pending = None if is_back_at_original else pending
         elif (undone := self._find_undone_change(new, author)) is not None:
+            # Continue as if the undone change had never happened.
             self.pending = undone.old_pending
         elif self.pending or is_covered:
-            self.pending = _PendingRevert(pending.original, author.statement_id, new)
+            # A later write, which conflicts with the undo.
+            self.pending = _PendingRevert(pending.original, writer=author.statement_id, writer_value=new)
+
         self.changes.append(change)
         if len(self.changes) > _MAX_CHANGES:
-            # The undo of a whole script returns to its first change, so a change after another kind of author stays.
-            kinds = [change.is_selected for change in self.changes]
-            middle = _MAX_CHANGES // 2
-            repetitions = (index for index in range(middle, _MAX_CHANGES) if kinds[index] == kinds[index - 1])
-            del self.changes[next(repetitions, middle)]
+            self._forget_one_change()
+
+    def _forget_one_change(self) -> None:
+        """Remove a change from the middle of the history.
+
+        If possible, keep the first change of each run of selected or unselected changes, because the undo of a whole
+        script returns to the state before its first change.
+        """
+        middle = _MAX_CHANGES // 2
+        for index in range(middle, _MAX_CHANGES):
+            if self.changes[index].is_selected == self.changes[index - 1].is_selected:
+                del self.changes[index]
+                return
+        del self.changes[middle]
 
     def _find_undone_change(self, new: StoredField | None, author: VersionAuthor) -> _TracedChange | None:
-        """Return the oldest change that an undo has reverted. The value shows whether a conflict has stopped it."""
+        """Return the oldest change that `author` reverted by writing `new`, or None if it reverted none."""
         undone = [change for change in self.changes if change.statement_id in author.undoes]
         if not undone:
             return None
         if len(undone) < len(self.changes):
+            # A conflict with another change may have stopped the undo partway. The value shows how far back it got.
             for change in undone:
                 if change.old_value_hash == hash(new):
                     return change
@@ -113,98 +152,133 @@ class _FieldTrace:
 
 @dataclass(slots=True)
 class _LinkTrace:
-    """How often a bag had a link, and how many the selected and the other statements have added (or removed) since."""
+    """The history of one link in one bag, as a count, because parallel lightweight edges repeat the same link.
 
+    The undo aims for `original + by_others` occurrences. For example, if a link occurred twice, a selected statement
+    removed both, and a later statement added one, then the undo raises the count from 1 to 3.
+    """
+
+    # The count before the first selected write.
     original: int
+    # The net change by the selected statements that has not been reverted yet. Negative for removals.
     by_selected: int = 0
+    # The net change by all other statements.
     by_others: int = 0
     # What each statement has contributed to `by_selected`.
     shares: Counter[int] = field(default_factory=Counter)
 
     def add_change(self, added: int, author: VersionAuthor) -> None:
-        share = added if author.is_selected or author.is_earlier_undo else self._count_reverted(added, author)
+        """Split a change of the count between `by_selected` and `by_others`. `added` is negative for a removal."""
+        counts_as_selected = author.is_selected or author.is_earlier_undo
+        share = added if counts_as_selected else self._count_reverted(added, author)
         if share:
             self.by_selected += share
             self.shares[author.statement_id] += share
         elif added > 0 and not author.restores_old_state:
-            # A new link stays, even if others have removed the link of a selected statement before.
+            # A new link must survive the undo, even if others previously removed a selected statement's link.
             self.by_others = max(self.by_others, -self.original)
         self.by_others += added - share
 
     def _count_reverted(self, added: int, author: VersionAuthor) -> int:
-        """Return the part of a change with which another undo, or a recovery, reverts the selected statements."""
+        """Return the part of `added` with which another undo or a recovery reverts the selected statements."""
         if not author.restores_old_state:
             return 0
-        sign = 1 if added > 0 else -1
-        # A recovery names no statements, and neither does an undo in an older archive. They may revert any.
+        # Recoveries, and undos in older archives, do not list what they revert, so they may revert any statement.
         reverted_ids = self.shares.keys() & author.undoes if author.undoes else self.shares.keys()
-        revertible = -sign * sum(self.shares[statement_id] for statement_id in reverted_ids)
-        # Parallel lightweight edges look the same. In doubt, the changes of others are reverted first.
-        remaining = abs(added) - max(-sign * self.by_others, 0)
-        return sign * max(min(revertible, remaining), 0)
+        # Only changes in the opposite direction can be reverted. Multiplying by `-sign` makes those positive.
+        sign = 1 if added > 0 else -1
+        revertible_selected = -sign * sum(self.shares[statement_id] for statement_id in reverted_ids)
+        revertible_others = max(-sign * self.by_others, 0)
+        # Parallel lightweight edges are indistinguishable, so assume that the changes of others are reverted first.
+        remaining = abs(added) - revertible_others
+        return sign * max(min(revertible_selected, remaining), 0)
 
 
 @dataclass(slots=True)
 class RecordTrace:
-    """What the selected statements have done to a record, and what has happened since. Add all versions in order."""
+    """What the selected statements did to a record, and what happened to it afterwards.
 
-    # The newest version so far. None: the record does not exist.
+    Add all writes in log order, and then build the tasks. Tracing starts at the first selected write. Earlier writes
+    only update `current`.
+    """
+
+    # The newest version so far, or None if the record does not exist.
     current: RawRecord | None
-    # The first and the last version that has existed, from just before the first selected write on.
+    # The version before the first selected write, or the version that this write created. None until tracing starts.
     first: RawRecord | None = None
+    # The newest version since tracing started. Unlike `current`, it is kept when the record is deleted.
     latest: RawRecord | None = None
-    # The first selected write has created the record.
+    # Whether the first selected write created the record.
     is_created: bool = False
-    # An earlier run of this undo has deleted it, which also ends the selected updates.
+    # Whether an earlier run of this undo deleted the record, which leaves no selected updates to revert.
     is_deleted_by_undo: bool = False
-    # The last other statement that has written the record since, or 0.
+    # The last unrelated statement that wrote the record since tracing started, or 0.
     last_writer: int = 0
     existence: _FieldTrace = field(default_factory=_FieldTrace)
-    # Without bags. A deleted record keeps the values of its fields here, because it may come back.
+    # Excludes bags. These traces outlive a deletion of the record, because the record may come back.
     fields: dict[str, _FieldTrace] = field(default_factory=dict)
     links: dict[BagLink, _LinkTrace] = field(default_factory=dict)
 
     def add_writes(self, writes: Iterable[ArchivedWrite], graph: GraphSchema, snapshot_id: str) -> None:
-        """Add the next writes of the record. A series of link changes decodes the vertex only once.
+        """Trace the next archived writes of the record, in log order.
+
+        Normally each write is turned into a full version, which is compared with the previous version. But a popular
+        vertex may have thousands of link changes (writes that only add or remove edges) in a row. These take a fast
+        path that decodes the vertex only once.
 
         Raises:
-            ChangesDoNotFit: a link change does not fit the previous version.
+            ChangesDoNotFit: a link change does not match the previous version. The error mentions `snapshot_id`.
         """
         replay = RecordReplay(self.current, snapshot_id)
+        # The decoded edge lists of the vertex, cached during a run of link changes.
         bags = None
-        for columns, row, author, dropped_by in writes:
-            if is_link_change(columns, row):
-                if self.first is None and not author.is_selected:
-                    # The old state of a record is not loaded if the first selected write creates it again.
-                    if self.current is not None:
-                        replay.apply_row(columns, row)
-                    continue
+        for write in writes:
+            if is_link_change(write.columns, write.row):
                 if bags is None:
                     bags = self._read_plain_bags(graph)
-                fields = columns.link_changes[row].fields
-                if bags and all(links.name in bags for links in fields):
-                    replay.apply_row(columns, row)
-                    for links in fields:
-                        self._trace_bag(bags[links.name], links, author)
+                if self._try_add_link_change(write, replay, bags):
                     continue
-            self._catch_up(replay)
-            if columns.created[row] and self.current is not None and dropped_by is not None:
-                # A drop does not list its records, so only their recovery shows that they were gone.
-                self.add_version(None, dropped_by, graph)
-            replay.apply_row(columns, row)
-            self.add_version(replay.build_record(), author, graph)
+            self._add_full_write(write, replay, graph)
             bags = None
         self._catch_up(replay)
 
+    def _try_add_link_change(self, write: ArchivedWrite, replay: RecordReplay, bags: dict[str, Counter[RID]]) -> bool:
+        """Trace a link change without building its version. If that is impossible, do nothing and return False."""
+        if self.first is None and not write.author.is_selected:
+            # Tracing has not started, so just keep the record up to date. It was not loaded at all if the first
+            # selected write creates it again.
+            if self.current is not None:
+                replay.apply_row(write.columns, write.row)
+            return True
+
+        bag_changes = write.columns.link_changes[write.row].fields
+        if not bags or any(change.name not in bags for change in bag_changes):
+            return False
+        replay.apply_row(write.columns, write.row)
+        for change in bag_changes:
+            self._trace_bag(bags[change.name], change, write.author)
+        return True
+
+    def _add_full_write(self, write: ArchivedWrite, replay: RecordReplay, graph: GraphSchema) -> None:
+        """Build the version that a write produced, and trace it."""
+        self._catch_up(replay)
+        creates_existing_record = write.columns.created[write.row] and self.current is not None
+        if creates_existing_record and write.dropped_by is not None:
+            # The drop of a record cluster does not list its records. Only this recovery reveals the deletion.
+            self.add_version(None, write.dropped_by, graph)
+        replay.apply_row(write.columns, write.row)
+        self.add_version(replay.build_record(), write.author, graph)
+
     def _read_plain_bags(self, graph: GraphSchema) -> dict[str, Counter[RID]]:
-        """Return the bags in which a link change affects only `links`. Other changes need a comparison of versions."""
+        """Return the bags whose link changes affect only `links`, and so can be traced without comparing versions."""
         if self.first is None or self.current is None or not graph.is_vertex(self.current):
             return {}
         vertex = MutableVertex(self.current, graph)
         return {name: bag for name, bag in vertex.bags.items() if vertex.bag_types[name] is not RID}
 
     def _trace_bag(self, bag: Counter[RID], change: FieldLinks, author: VersionAuthor) -> None:
-        self._note_writer(author)
+        """Trace the links that a change adds to and removes from a bag, and update `bag` accordingly."""
+        self._record_writer(author)
         differences = Counter(map(RID, change.added))
         differences.subtract(map(RID, change.removed))
         for target, added in differences.items():
@@ -213,35 +287,48 @@ class RecordTrace:
                 bag[target] += added
 
     def _catch_up(self, replay: RecordReplay) -> None:
-        """Store the result of the link changes that were traced without building their versions."""
+        """Update `current` and `latest` with the link changes that were traced without building their versions."""
         self.current = replay.build_record()
         if self.first is not None and self.current is not None:
             self.latest = self.current
 
     def add_version(self, version: RawRecord | None, author: VersionAuthor, graph: GraphSchema) -> None:
-        """Add a version. None: the record was deleted."""
+        """Compare the next version with the previous one, and trace the changes in existence, fields and links.
+
+        `version` is None if the record was deleted. Tracing starts at the first version written by a selected
+        statement, that is, by a statement to undo.
+
+        Three versions are kept: `first` is the record before that write (or as that write created it), `current`
+        is the newest version or None, and `latest` is the newest version that was not a deletion.
+        """
         previous = self.current
         self.current = version
         if self.first is None:
             if not author.is_selected:
                 return
-            self.first = self.latest = version if previous is None else previous
+            self.first = version if previous is None else previous
+            self.latest = self.first
             self.is_created = previous is None
-        self._note_writer(author)
+        self._record_writer(author)
+
         if previous is None or version is None:
             self._trace_existence(previous, version, author)
+
         if version is not None and self.latest is not None:
-            # Bringing back what others had deleted is a creation, so the fields have no old values to revert to.
-            if not (author.is_selected and previous is None and self._has_creation_to_undo()):
+            # After a creation, fields have no old values to revert to. Recovering what others deleted is a creation.
+            is_selected_creation = author.is_selected and previous is None and self._has_creation_to_undo()
+            if not is_selected_creation:
                 self._trace_fields(self.latest, version, author, graph)
             self.latest = version
+
         if author.is_selected or self.links:
             old_links = count_links(previous, graph)
             new_links = count_links(version, graph)
-            for link in {link for link, _ in old_links.items() ^ new_links.items()}:
+            changed_links = {link for link, _ in old_links.items() ^ new_links.items()}
+            for link in changed_links:
                 self._trace_link(link, old_links[link], new_links[link] - old_links[link], author)
 
-    def _note_writer(self, author: VersionAuthor) -> None:
+    def _record_writer(self, author: VersionAuthor) -> None:
         if not (author.is_selected or author.is_earlier_undo):
             self.last_writer = author.statement_id
 
@@ -253,17 +340,22 @@ class RecordTrace:
         return self.existence.pending is not None and self.existence.pending.original is None
 
     def _trace_existence(self, previous: RawRecord | None, version: RawRecord | None, author: VersionAuthor) -> None:
+        """Trace a creation (`previous` is None) or a deletion (`version` is None)."""
         writer = next((revert.writer for revert in self._collect_reverts().values() if revert.writer), 0)
         if author.is_selected and version is None and self.existence.pending and writer:
-            # A creation and a deletion do not cancel each other if that loses a write of others between them.
+            # A selected creation and deletion must not cancel out if that would lose another write between them.
             self.existence.pending = _PendingRevert(self.existence.pending.original, writer, _EXISTS)
-        self.existence.add_change(None if previous is None else _EXISTS, None if version is None else _EXISTS, author)
+
+        old_state = None if previous is None else _EXISTS
+        new_state = None if version is None else _EXISTS
+        self.existence.add_change(old_state, new_state, author)
         self.is_deleted_by_undo = version is None and author.is_earlier_undo and not author.is_selected
         if self.is_created and previous is None and self.existence.pending is None:
-            # The creation was undone, and all its updates with it. What others recover is later work.
+            # The creation was already undone, including all updates. If others recover the record, that is later work.
             self.fields.clear()
 
     def _trace_fields(self, old: RawRecord, new: RawRecord, author: VersionAuthor, graph: GraphSchema) -> None:
+        """Trace the fields that differ between two versions, as far as the selected statements affect them."""
         is_covered = self.existence.pending is not None
         if author.is_selected or is_covered:
             differences = graph.list_differences(old, new)
@@ -280,40 +372,58 @@ class RecordTrace:
         return {name: trace.pending for name, trace in self.fields.items() if trace.pending}
 
     def build_record_task(self) -> RecordTask | None:
-        """Return the task that undoes the selected statements in this record, apart from its bags. None: it is gone.
+        """Return the task that undoes the selected statements in this record, except in its bags (edge lists).
 
-        A task may have nothing to revert. The old bags of a vertex still tell the names and the order for its edges.
+        Returns None if they never wrote the record, or if it is missing and should stay missing. A task is returned
+        even if it has nothing to revert, because the old bags of a vertex determine the bag names and the order of
+        its recovered edges.
+
+        A "writer" is the id of a later statement that is not being undone, or 0 if there is none. `original` is
+        the value before the undone statements, and `writer_value` is the value that the writer assigned.
         """
+        # The creation or deletion that remains to be undone, if any.
         existence = self.existence.pending
-        reverts = self._collect_reverts()
         is_missing = self.current is None
-        is_gone = (self.is_created or self.is_deleted_by_undo) and is_missing and existence is None
-        if self.first is None or self.latest is None or is_gone:
+        stays_missing = is_missing and existence is None and (self.is_created or self.is_deleted_by_undo)
+        if self.first is None or self.latest is None or stays_missing:
             return None
-        record = replace_fields(self.first, {name: revert.original for name, revert in reverts.items()})
+
+        if existence is None:
+            existed = None
+            existence_writer = 0
+            is_deleted_by_others = is_missing
+        else:
+            existed = existence.original is not None
+            existence_writer = existence.writer
+            is_deleted_by_others = is_missing and existence.writer != 0 and existence.writer_value is None
+
+        reverts = self._collect_reverts()
+        old_record = replace_fields(self.first, {name: revert.original for name, revert in reverts.items()})
         later_values = {name: revert.writer_value for name, revert in reverts.items() if revert.writer}
-        is_deleted_since = is_missing and (existence is None or bool(existence.writer and not existence.writer_value))
         reversal = Reversal(
             latest=self.latest,
             field_writers={name: revert.writer for name, revert in reverts.items()},
-            with_later_values=replace_fields(record, later_values) if later_values else None,
-            existed=None if existence is None else existence.original is not None,
-            puts_back=is_missing and not is_deleted_since,
-            record_writer=self.last_writer if is_deleted_since else existence.writer if existence else 0,
+            with_later_values=replace_fields(old_record, later_values) if later_values else None,
+            existed=existed,
+            puts_back=is_missing and not is_deleted_by_others,
+            record_writer=self.last_writer if is_deleted_by_others else existence_writer,
         )
-        return RecordTask(record, True, reversal)
+        return RecordTask(old_record, selected=True, reversal=reversal)
 
     def build_link_tasks(self, rid: RID) -> list[LinkTask]:
         """Return the tasks that undo the selected statements in the bags of this record."""
-        return [
-            LinkTask(rid, *link, max(trace.original + trace.by_others, 0), at_most=trace.by_selected > 0)
-            for link, trace in self.links.items()
-            if trace.by_selected > 0 or trace.by_selected < 0 < trace.original + trace.by_others
-        ]
+        tasks = []
+        for (bag, target), trace in self.links.items():
+            wanted_count = max(trace.original + trace.by_others, 0)
+            if trace.by_selected > 0:
+                tasks.append(LinkTask(rid, bag, target, wanted_count, at_most=True))
+            elif trace.by_selected < 0 and wanted_count > 0:
+                tasks.append(LinkTask(rid, bag, target, wanted_count))
+        return tasks
 
 
 def count_links(record: RawRecord | None, graph: GraphSchema) -> Counter[BagLink]:
-    """Return how often the bags of a vertex have each link. Other records have none."""
+    """Count the occurrences of each link in the bags of a vertex. The result is empty for any other record."""
     if record is None or not graph.is_vertex(record):
         return Counter()
     bags = MutableVertex(record, graph).bags

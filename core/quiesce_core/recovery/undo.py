@@ -1,10 +1,14 @@
-"""Undoes statements in the running cluster, and keeps the later work. It is a recovery with another selection.
+"""Undoes statements in the running cluster while keeping later work.
 
-1. The archive tells which records the statements have written. The recovery point before them has the old states.
-2. `tracing.py` follows each of them to the end of the history, across promotions, and makes its tasks.
-3. `part.py` drafts, checks and writes these tasks, as for any part.
+An undo is a partial recovery whose tasks come from the archive. `undo_selection.py` has already found the statements
+to undo, which are called the *selected* statements. Then:
 
-All writes of an undo are one statement, which can be undone. A repeated run does the rest. See docs/decisions/0126.
+1. The archive shows which records they wrote, and the recovery point before them provides the old versions.
+2. `tracing.py` follows each record to the end of the history, across promotions, and builds its tasks.
+3. `part.py` drafts, checks and writes these tasks, as in any partial recovery.
+
+All writes of an undo form one statement, which can itself be undone. If an undo is interrupted, running it again
+completes it. See docs/decisions/0126.
 """
 
 from __future__ import annotations
@@ -46,19 +50,23 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, Snap
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
-# A trace is loaded, decoded and stored once for this many changes, because a popular vertex may be in all of them.
+# The batch size for tracing. Each trace is loaded, decoded and stored only once per batch, because a popular vertex
+# may appear in every change.
 _TRACED_CHANGES = 5_000
 
 
 async def undo_statement(
     client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
-    """Undo the statements of a request. `point` is the one from `resolve_undo`. A dry run raises the same errors.
+    """Undo the statements of a request: trace the records that they wrote, and revert them in the live database.
+
+    `resolve_undo` must have completed the request, and `point` must be the recovery point that it chose. A dry run
+    writes nothing, but raises the same errors.
 
     Raises:
-        SchemaChangeNotUndone: a statement has changed the schema. The error has the command that helps.
+        SchemaChangeNotUndone: a statement changed the schema. The error suggests a command to use instead.
         DatabaseReplacedSince: the database was dropped or replaced after the statement.
-        ArchiveGap, DamagedObject: the later changes are not all known.
+        ArchiveGap, DamagedObject: some of the later changes cannot be read.
         UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
     tracer = _StatementTracer(point, request, attempt)
@@ -72,27 +80,30 @@ async def undo_statement(
         schema = None
     if schema is None or schema.id != undo.database_id:
         raise reasons.database_replaced_since(database=request.database, statement=format_statement_id(undo.total.id))
-    old = schema if source is None else PointView(source).schema
-    live = LiveDatabase(client, schema, derive_undo_id(attempt.job_id), undo.ids)
+
+    old_schema = schema if source is None else PointView(source).schema
+    live = LiveDatabase(client, schema, derive_undo_id(attempt.job_id), undoes=undo.ids)
     with open_worksheet() as sheet:
-        recovery = PartRecovery(request, attempt, old, live, sheet, version_jump=1)
-        ids = await asyncio.to_thread(tracer.list_written_ids)
-        await tracer.trace_records(source, ids, sheet, recovery.rules.graph)
+        recovery = PartRecovery(request, attempt, old_schema, live, sheet, version_jump=1)
+        written_ids = await asyncio.to_thread(tracer.list_written_ids)
+        await tracer.trace_records(source, written_ids, sheet, recovery.rules.graph)
         drops = {cluster: detail for cluster, detail in tracer.drops.items() if cluster not in schema.clusters}
         _add_tasks(sheet, recovery.rules, drops, attempt)
-        others = await asyncio.to_thread(tracer.find_other_writes, ids) if request.dry_run else []
-        sheet.add_notes(others)
+        # A dry run also lists later writes to other records, which may have been computed from the wrong values.
+        other_writes = await asyncio.to_thread(tracer.find_other_writes, written_ids) if request.dry_run else []
+        sheet.add_notes(other_writes)
         report = await recovery.apply_tasks()
-    report.part.written_since -= len(others)
-    report.part.others_written_since = len(others)
+
+    report.part.written_since -= len(other_writes)
+    report.part.others_written_since = len(other_writes)
     if tracer.has_seen_undo(live.statement_id):
-        # An earlier attempt of this job has written, and may have left nothing to do.
+        # An earlier attempt of this job wrote under this id, so report the id even if nothing was left to do.
         report.statement_id = live.statement_id
     return report
 
 
 def _open_old_database(point: RecoveryPoint, database_id: int) -> SnapshotDatabase | None:
-    """Return a database at the recovery point. None: it was created later, so the archive has all its records."""
+    """Open a database at the recovery point. Return None if it was created later; its records are then all archived."""
     for database in point.manifest.databases:
         if database.id == database_id:
             return point.open_database(database.name)
@@ -100,26 +111,34 @@ def _open_old_database(point: RecoveryPoint, database_id: int) -> SnapshotDataba
 
 
 class _StatementTracer:
-    """Reads the selected statements, and what has happened after them, from the archive."""
+    """Reads the selected statements and all later changes from the archive."""
 
     def __init__(self, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt) -> None:
+        """Prepare to follow the records that the selected statements (the ones to undo) wrote, through the archive."""
         self._point = point
         self._attempt = attempt
         self._undo = request.undo
         resolved = request.undo.resolved
+        # A combined summary of all selected statements.
         self._total = resolved.total
         self._database_id = resolved.database_id
         self._ids = set(resolved.ids)
+
         # The selected statements, their undos, the undos of these undos, and so on.
         self._related_ids = set(resolved.ids)
-        # By id and user, because any writer can copy the id of an undo.
+        # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
         self._undos: dict[tuple[int, str], VersionAuthor] = {}
-        # Who has dropped a record cluster since, and how it comes back.
+        # For each record cluster that was dropped since: a message that explains how to bring it back.
         self.drops: dict[int, str] = {}
+        # Who dropped each record cluster, by record cluster id.
         self._drop_authors: dict[int, VersionAuthor] = {}
+
+        # The history before, during and after the selected statements.
         self._earlier_ranges = list(map(self._open_range, resolved.earlier_ranges))
         self._selected_ranges = list(map(self._open_range, resolved.selected_ranges))
         self._later_ranges = list(map(self._open_range, resolved.later_ranges))
+        # A newly promoted cluster had no archive when the undo was requested. A retry must read it, because it may
+        # contain the writes of the interrupted attempt.
         if resolved.HasField("unarchived_range") and attempt.number > 1:
             self._later_ranges.append(self._open_range(resolved.unarchived_range))
 
@@ -131,15 +150,15 @@ class _StatementTracer:
         self._attempt.report_progress("read the archive")
 
     def _is_selected(self, change: Change) -> bool:
-        # In the selected ranges, no other user has these ids unless the request names its user.
+        # Within the selected ranges, several users can share one of these ids only if the request specifies a user.
         return change.statement_id in self._ids and is_of_user(self._undo, change.user)
 
     def has_seen_undo(self, statement_id: int) -> bool:
-        """Return whether `trace_records` has found writes of an undo."""
+        """Return whether `trace_records` found writes of the undo with this statement id."""
         return any(author.statement_id == statement_id for author in self._undos.values())
 
     def explain_schema_change(self) -> NotApplied:
-        """Return the error with the command that brings back what the statement has removed."""
+        """Build the error for a schema change, which cannot be undone. It suggests a command that reverses it."""
         name = self._total.database
         statement_id = format_statement_id(self._total.id)
         changes = [
@@ -148,31 +167,36 @@ class _StatementTracer:
             if self._is_selected(change) and change.database == name and change.HasField("schema")
         ]
         recover = f"quiesce recover --before {statement_id} --database {quote(name)}"
+        copy_name = quote(name[:100] + "_before")
+
         if self._earlier_ranges:
             state = f"--at {self._earlier_ranges[0].after} --source-cluster {self._point.snapshot.cluster_id}"
             remedy = (
-                "It is before the first snapshot of a promoted standby. To get the database as it was at the "
-                f"promotion: `quiesce recover {state} --database {quote(name)} --as {quote(name[:100] + '_before')}`"
+                "The statement ran before the promoted standby's first snapshot. To recover the database as it was "
+                f"at the promotion, run `quiesce recover {state} --database {quote(name)} --as {copy_name}`"
             )
         elif all(database.name != name for database in self._point.manifest.databases):
-            remedy = f"It has created the database. To drop it: `quiesce databases drop {quote(name)}`"
+            remedy = f"The statement created the database. To drop it, run `quiesce databases drop {quote(name)}`"
         elif any(change.dropped for change in changes):
-            remedy = f"To bring the database back: `{recover}`"
+            remedy = f"To bring the database back, run `{recover}`"
         elif any(change.published for change in changes):
-            remedy = f"To bring the replaced database back: `{recover} --replace`"
+            remedy = f"To bring the replaced database back, run `{recover} --replace`"
         else:
             owners = PointView(self._point.open_database(name)).schema.owners
             dropped_ids = {cluster_id for change in changes for cluster_id in change.dropped_clusters}
             classes = sorted({owners[cluster_id].name for cluster_id in dropped_ids & owners.keys()})
-            remedy = f"To get the old database beside the present one: `{recover} --as {quote(name[:100] + '_before')}`"
-            if options := "".join(f" --class {quote(class_name)}" for class_name in classes):
-                remedy = f"To bring the dropped records back: `{recover}{options}`"
+            if classes:
+                options = " ".join(f"--class {quote(class_name)}" for class_name in classes)
+                remedy = f"To bring the dropped records back, run `{recover} {options}`"
+            else:
+                remedy = f"To recover the old database under a new name, run `{recover} --as {copy_name}`"
+
         if len(self._ids) > len(self._undo.resolved.schema_ids):
-            remedy += ". `--on-conflict skip` undoes the other statements"
+            remedy += ". To undo only the other statements, add `--on-conflict skip`"
         return reasons.schema_change_not_undone(statement=statement_id, database=name, remedy=remedy)
 
     def list_written_ids(self) -> dict[RID, bool]:
-        """Return the records that the statements have written, and for each whether it was missing before that."""
+        """Map each record that the selected statements wrote to whether their first write created it."""
         ids: dict[RID, bool] = {}
         for change in filter(self._is_selected, _scan_ranges(self._selected_ranges, self._database_id)):
             for cluster in change.clusters:
@@ -183,10 +207,11 @@ class _StatementTracer:
     async def trace_records(
         self, source: SnapshotDatabase | None, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
     ) -> None:
-        """Fill the worksheet with the traces of these records, up to the end of the history."""
+        """Trace the records from `list_written_ids` to the end of the history, and store the traces in `sheet`."""
         if source is not None:
             done = 0
-            async for records in iterate_in_thread(_read_old_records(source, [rid for rid in ids if not ids[rid]])):
+            existing_ids = [rid for rid, is_created in ids.items() if not is_created]
+            async for records in iterate_in_thread(_read_old_records(source, existing_ids)):
                 sheet.store_traces((record.rid, RecordTrace(record)) for record in records)
                 done += len(records)
                 self._attempt.report_progress("select", done, len(ids))
@@ -203,6 +228,12 @@ class _StatementTracer:
         *,
         has_selected: bool,
     ) -> None:
+        """Read archive ranges in batches, and add each write of the records in `ids` to that record's trace.
+
+        A trace is a record's write history, from which the undo is planned. Only the keys of `ids` are used.
+        `has_selected` is true for the ranges that contain the statements to undo. Along the way, schema changes
+        update `graph` and the dropped record clusters in `self.drops`.
+        """
         changes = read_record_changes(ranges, self._database_id, [rid.parts for rid in ids])
         async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize, max_count=_TRACED_CHANGES)):
             writes: dict[RID, list[ArchivedWrite]] = {}
@@ -211,16 +242,21 @@ class _StatementTracer:
                 author = self._identify_author(change, is_selected=has_selected and self._is_selected(change))
                 self._collect_writes(change, author, ids, writes)
                 if change.schema.HasField("definition"):
+                    # Trace the writes collected so far before the schema changes.
                     self._trace_writes(writes, sheet, graph)
                     writes.clear()
-                    # An edge class may have come and gone since. Its bags must not be reverted like plain fields.
+                    # Learn about edge classes that existed only temporarily. Their edge lists must not be reverted
+                    # like plain fields.
                     graph.add_schema(CompiledSchema(change.schema.definition))
                 if change.schema.dropped_clusters:
                     self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
             self._trace_writes(writes, sheet, graph)
 
     def _identify_author(self, change: Change, *, is_selected: bool) -> VersionAuthor:
-        """Return who has made a change. Only the first change of an undo lists its statements, so keep the order."""
+        """Return the statement that made a change.
+
+        Call this in log order, because only the first change of an undo lists the statements that it reverts.
+        """
         key = change.statement_id, change.user
         if (undo := self._undos.get(key)) is not None:
             return undo._replace(is_selected=is_selected)
@@ -236,6 +272,7 @@ class _StatementTracer:
     def _collect_writes(
         self, change: Change, author: VersionAuthor, ids: dict[RID, bool], writes: dict[RID, list[ArchivedWrite]]
     ) -> None:
+        """Append the rows of a change that affect the records in `ids` to `writes`."""
         self._drop_authors.update(dict.fromkeys(change.schema.dropped_clusters, author._replace(is_selected=False)))
         for columns in change.clusters:
             dropped_by = self._drop_authors.get(columns.cluster)
@@ -251,13 +288,16 @@ class _StatementTracer:
             sheet.store_traces([(rid, trace)])
 
     def find_other_writes(self, own_ids: dict[RID, bool]) -> list[PlanNote]:
-        """Return a note for the first other records that were written after the first statement had begun."""
+        """Return notes for up to UNDO_OTHER_RECORDS other records that were written since the first statement began."""
         notes: dict[RID, PlanNote] = {}
         for change in _scan_ranges([*self._selected_ranges, *self._later_ranges], self._database_id):
-            for cluster in () if change.hidden else change.clusters:
-                for position in () if cluster.hidden else cluster.positions:
-                    if (rid := RID(cluster.cluster, position)) not in own_ids and rid not in notes:
-                        notes[rid] = _note_later_write(rid, change.statement_id)
+            for cluster in change.clusters:
+                if change.hidden or cluster.hidden:
+                    continue
+                for position in cluster.positions:
+                    rid = RID(cluster.cluster, position)
+                    if rid not in own_ids and rid not in notes:
+                        notes[rid] = _build_later_write_note(rid, change.statement_id)
                         if len(notes) == UNDO_OTHER_RECORDS:
                             return list(notes.values())
         return list(notes.values())
@@ -269,23 +309,22 @@ def _scan_ranges(ranges: Iterable[ChangeRange], database_id: int | None = None) 
 
 
 def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list[RawRecord]]:
-    """Yield the records that exist, a few pages at a time."""
+    """Yield the records among `ids` that exist at the recovery point, a few pages at a time."""
     pages = (
         (page, list(page_ids))
         for page, page_ids in groupby(sorted(ids), lambda rid: (rid.cluster, rid.position // PAGE_POSITIONS))
     )
     for batch in batch_items(pages, lambda page: source.estimate_page_bytes(page[0])):
-        yield list(
-            map(RawRecord.from_proto, source.get_records(rid.parts for _, page_ids in batch for rid in page_ids))
-        )
+        batch_ids = (rid.parts for _, page_ids in batch for rid in page_ids)
+        yield list(map(RawRecord.from_proto, source.get_records(batch_ids)))
 
 
 def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:
-    """Turn the traces into tasks."""
+    """Turn the worksheet's traces into tasks. `drops` maps each dropped record cluster to its conflict message."""
     for rid, trace in sheet.read_traces():
         attempt.report_progress("select")
         if trace.last_writer:
-            sheet.add_notes([_note_later_write(rid, trace.last_writer)])
+            sheet.add_notes([_build_later_write_note(rid, trace.last_writer)])
         sheet.add_link_tasks(trace.build_link_tasks(rid))
         if (task := trace.build_record_task()) is None:
             continue
@@ -295,29 +334,37 @@ def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attemp
 
 
 def _choose_stage(task: RecordTask, trace: RecordTrace, sheet: Worksheet, graph: GraphSchema) -> Stage:
-    """Delete created records as early as possible, because the old records may need their unique keys."""
+    """Return the stage in which an undo task runs.
+
+    Created records are deleted as early as possible, because the old records may need their unique keys. However, a
+    vertex must wait until the last stage unless all of its traced edges are deleted in the first stage.
+    """
 
     def is_deleted_first(rid: RID) -> bool:
-        # An edge that was changed may stay, and then needs its old ends.
+        # An edge that was changed later may survive the undo, and then needs its old ends.
         edge = sheet.find_trace(rid) if graph.is_edge(rid) else None
         return edge is not None and edge.is_created and edge.current is not None and not edge.last_writer
 
     if graph.is_edge(task.record.rid):
         return Stage.EDGE_DELETIONS if task.deletes and is_deleted_first(task.record.rid) else Stage.EDGES
     if task.deletes and trace.current is not None:
-        # The statements may also have changed an edge that others have added. Its task must still find it.
-        traced_edges = [link for link in count_links(trace.current, graph) if sheet.find_trace(link[1])]
-        if not all(is_deleted_first(target) for _, target in {*trace.links, *traced_edges}):
+        # The statements may also have changed an edge that others added. That edge must still exist for its task.
+        targets = {target for _, target in count_links(trace.current, graph) if sheet.find_trace(target)}
+        targets.update(target for _, target in trace.links)
+        if not all(map(is_deleted_first, targets)):
             return Stage.VERTEX_DELETIONS
     return Stage.RECORDS
 
 
 def _explain_drop(change: Change) -> str:
+    """Return the conflict message for the records in the record clusters that a change dropped."""
+    if not change.schema.dropped_from_classes:
+        return "its record cluster was dropped"
     statement_id = format_statement_id(change.statement_id)
     classes = "".join(f" --class {quote(name)}" for name in change.schema.dropped_from_classes)
     command = f"quiesce recover --before {statement_id} --database {quote(change.database)}{classes}"
-    return f"its class was dropped since; `{command}` brings it back" if classes else "its record cluster was dropped"
+    return f"its class has since been dropped; run `{command}` to bring it back"
 
 
-def _note_later_write(rid: RID, statement_id: int) -> PlanNote:
+def _build_later_write_note(rid: RID, statement_id: int) -> PlanNote:
     return PlanNote(rid, RECORD_ACTION_WRITTEN_SINCE, f"by statement {format_statement_id(statement_id)}")

@@ -1,6 +1,7 @@
-"""The statement ids of undos and recoveries: a hash of the job, so that all attempts share the id, and a suffix.
+"""The statement ids under which undos and partial recoveries write.
 
-Which statements an undo reverts is stored in the archive, as `Change.undoes`.
+The high bits are a hash of the job id, so that all attempts of a job write under the same id. The low 20 bits mark the
+statement as an undo or a recovery. The statements that an undo reverts are stored separately, in `Change.undoes`.
 """
 
 from __future__ import annotations
@@ -8,10 +9,10 @@ from __future__ import annotations
 import hashlib
 
 _SUFFIX_MASK = (1 << 20) - 1
-# The ids of clients have the hour in these bits. These hours are in the year 2089.
+# Clients store the current hour in the suffix. The following values correspond to hours in the year 2089.
 _RECOVERY = 0xFFFFD
 _UNDO = 0xFFFFE
-# In older archives, the undo of several statements.
+# Older archives use this suffix for an undo of several statements.
 _OLD_UNDO = 0xFFFFF
 
 
@@ -21,12 +22,12 @@ def derive_undo_id(job_id: str) -> int:
 
 
 def derive_recovery_id(job_id: str) -> int:
-    """Return the statement id for the writes of a job that recovers a part."""
+    """Return the statement id for the writes of a partial recovery job."""
     return _derive_id(job_id, _RECOVERY)
 
 
 def is_recovery(statement_id: int) -> bool:
-    """Return whether a statement is the recovery of a part."""
+    """Return whether a statement is a partial recovery."""
     return statement_id & _SUFFIX_MASK == _RECOVERY
 
 

@@ -1,4 +1,7 @@
-"""Finds the statements that an undo selects: by their ids, or by user and time."""
+"""Resolves an undo request: finds its statements in the archive, either by id or by user and time.
+
+The coordinator calls `resolve_undo` before it runs the engine in `undo.py`.
+"""
 
 from __future__ import annotations
 
@@ -32,40 +35,42 @@ def resolve_undo(
     is_allowed: Callable[[str], bool],
     unarchived: ArchiveRange | None = None,
 ) -> None:
-    """Put the statements, their database and the recovery point before them into a request.
+    """Find the statements to undo, and store them in `request`, with their database and the preceding recovery point.
 
-    `is_allowed` tests the name of a database. A second call looks for the statements that the first one has found.
-    `unarchived` says that the cluster has not changed since its promotion, so that it needs no archive of its own.
+    Resolving a request a second time looks up the statements that the first call found.
+
+    `is_allowed` returns whether the caller may access a database name. Pass `unarchived` if the cluster has not
+    changed since its promotion; it then does not need an archive of its own.
 
     Raises:
-        UnknownStatement, AmbiguousStatement: no statement has an id or matches, or several have the same id.
-        InvalidRequest: the statements are too many, or in several databases.
-        OutsideRecoveryWindow: no snapshot is before them, or the archive lacks a part of the selected time.
-        UndoInSelection: the selected time has an undo, but not all of the statements that it has reverted.
+        UnknownStatement, AmbiguousStatement: a statement was not found, or several statements share an id.
+        InvalidRequest: there are too many statements, or they belong to several databases.
+        OutsideRecoveryWindow: no snapshot precedes them, or the archive does not cover the selected period.
+        UndoInSelection: the selected period contains an undo, but not all the statements that it reverted.
         NoArchive, ArchiveGap: changes are missing at a promotion after the statements.
     """
     undo = request.undo
-    location = chain.repository.location
     if chain.ends_at_promotion and unarchived is None:
-        raise reasons.no_archive(repository=location)
-    ids = {*undo.statement_ids, *undo.resolved.ids, *undo.resolved.schema_ids}
-    ids = ids or _list_ids_by_time(chain, request, is_allowed)
-    statements = find_statements(
-        chain, ids, request.database, lambda change: is_allowed(change.database) and is_of_user(undo, change.user)
-    )
-    if unknown_ids := ids - {statement.statement_id for statement in statements}:
-        raise reasons.unknown_statement(statement=format_statement_id(min(unknown_ids)), repository=location)
+        raise reasons.no_archive(repository=chain.repository.location)
+    statements = _find_selected_statements(chain, request, is_allowed)
     if not undo.statement_ids:
         statements = _leave_out_undos(statements)
-    if len({statement.database_id for statement in statements}) > 1:
-        names = ", ".join({statement.database_id: f"`{statement.database}`" for statement in statements}.values())
-        raise InvalidRequest(detail=f"an undo is for one database, and the statements are in {names}. Use --database")
+    _check_single_database(statements)
+
     schema_changes = [statement for statement in statements if statement.changes_schema]
-    if len(schema_changes) < len(statements) and request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE):
-        statements = [statement for statement in statements if not statement.changes_schema]
-    # The engine refuses a change of the schema, with a remedy for which it needs the state before that change.
-    total = next((statement for statement in statements if statement.changes_schema), None) or _add_up(statements)
+    record_changes = [statement for statement in statements if not statement.changes_schema]
+    skips_schema_changes = bool(record_changes) and request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
+    # `total` stands for the whole selection as if it were one statement.
+    if schema_changes and not skips_schema_changes:
+        # The engine will reject this schema change. It needs the state before the change to suggest a remedy.
+        total = schema_changes[0]
+    else:
+        statements = record_changes
+        total = _combine_statements(statements)
+
     before = total.begin.previous()
+    # `base` is the position of the recovery point. It precedes `before` only if the statements ran between a
+    # promotion and the next snapshot. The changes in between must then be replayed too.
     point, base = _find_base(chain, total)
     resolved = ResolvedUndo(
         total=summarize_statement(total),
@@ -80,29 +85,58 @@ def resolve_undo(
         resolved.earlier_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(base, before)))
     if not total.changes_schema:
         resolved.later_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(total.end)))
+
     undo.resolved.CopyFrom(resolved)
     request.point.CopyFrom(point)
     request.database = total.database
     request.snapshot_id = point.snapshot_id
 
 
+def _find_selected_statements(
+    chain: ArchiveChain, request: RecoverRequest, is_allowed: Callable[[str], bool]
+) -> list[ArchivedStatement]:
+    """Return the statements that a request selects by id or, if it has no ids, by time. The oldest comes first."""
+    undo = request.undo
+    ids = {*undo.statement_ids, *undo.resolved.ids, *undo.resolved.schema_ids}
+    if not ids:
+        ids = _list_ids_by_time(chain, request, is_allowed)
+    statements = find_statements(
+        chain, ids, request.database, lambda change: is_allowed(change.database) and is_of_user(undo, change.user)
+    )
+    if unknown_ids := ids - {statement.statement_id for statement in statements}:
+        unknown_id = format_statement_id(min(unknown_ids))
+        raise reasons.unknown_statement(statement=unknown_id, repository=chain.repository.location)
+    return statements
+
+
+def _check_single_database(statements: list[ArchivedStatement]) -> None:
+    names_by_id = {statement.database_id: f"`{statement.database}`" for statement in statements}
+    if len(names_by_id) > 1:
+        names = ", ".join(names_by_id.values())
+        raise InvalidRequest(
+            detail=f"an undo applies to one database, but the statements are in {names}. Use --database to select one"
+        )
+
+
 def is_of_user(undo: UndoSelection, user: str) -> bool:
-    """Return whether an undo looks at the statements of a user."""
+    """Return whether a user passes the undo's user filter, if it has one."""
     return not undo.HasField("user") or user == undo.user
 
 
 def _find_base(chain: ArchiveChain, statement: ArchivedStatement) -> tuple[ResolvedTarget, ChainPosition]:
     """Return the recovery point just before a statement, and its position.
 
-    Between a promotion and the next snapshot there is none. Then the last state of the old primary is the base.
+    There is no such point between a promotion and the next snapshot. In that case, return the last state of the old
+    primary.
     """
     number, position = statement.begin.previous()
     time_ms = statement.first_ms
     while (point := resolve_position(chain.generations[number].timeline, position, time_ms)) is None:
         number -= 1
-        if number < 0 or (takeover := chain.generations[number].timeline.takeover) is None:
+        takeover = chain.generations[number].timeline.takeover if number >= 0 else None
+        if takeover is None:
             target = f"the state before statement {format_statement_id(statement.statement_id)}"
-            detail = "no snapshot is before it without a gap in between. `quiesce status` shows the recovery window"
+            detail = "there is no earlier snapshot, or the archive has a gap between the snapshot and the statement"
             raise reasons.outside_recovery_window(repository=chain.repository.location, target=target, detail=detail)
         position = takeover.position
         time_ms = takeover.time_ms
@@ -110,10 +144,11 @@ def _find_base(chain: ArchiveChain, statement: ArchivedStatement) -> tuple[Resol
 
 
 def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatement]:
-    """Return a selection by time without its undos, because a repeated command finds its own first run there.
+    """Remove the undos from a selection by time. Otherwise a repeated command would revert its own first run.
 
     Raises:
-        UndoInSelection: an undo has reverted other statements. If it was interrupted, the command would not finish it.
+        UndoInSelection: an undo reverted statements outside the selection. If that undo was interrupted, this
+            command would not complete it.
     """
     earlier_ids: set[int] = set()
     for statement in statements:
@@ -128,26 +163,31 @@ def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatem
 
 
 def _list_ids_by_time(chain: ArchiveChain, request: RecoverRequest, is_allowed: Callable[[str], bool]) -> set[int]:
+    """Return the ids of the statements that match the request's period, user and database. Fail if there are none."""
     undo = request.undo
     location = chain.repository.location
     if gaps := describe_gaps(chain, GetHistoryRequest(since_ms=undo.since_ms)):
         detail = f"statements may be missing. {gaps[-1]} Choose a later time"
         raise reasons.outside_recovery_window(repository=location, target="the state at --since", detail=detail)
+
     selection = StatementFilter(request.database, undo.user, since_ms=undo.since_ms, until_ms=undo.until_ms or None)
     statements = list_statements(chain, selection, UNDO_STATEMENTS + 1)
     if len(statements) > UNDO_STATEMENTS:
-        raise InvalidRequest(detail=f"more than {UNDO_STATEMENTS:,} statements match. Undo shorter times, newest first")
-    if ids := {
+        raise InvalidRequest(
+            detail=f"more than {UNDO_STATEMENTS:,} statements match. Undo shorter periods, starting with the newest"
+        )
+    ids = {
         statement.statement_id
         for statement in statements
         if is_allowed(statement.database) and is_of_user(undo, statement.user)
-    }:
-        return ids
-    raise reasons.unknown_statement(statement="that matches the user, the database and the time", repository=location)
+    }
+    if not ids:
+        raise reasons.unknown_statement(statement="that matches the user, database and time range", repository=location)
+    return ids
 
 
-def _add_up(statements: Sequence[ArchivedStatement]) -> ArchivedStatement:
-    """Return the sum of some statements, with the id of the first."""
+def _combine_statements(statements: Sequence[ArchivedStatement]) -> ArchivedStatement:
+    """Return one statement that spans all the statements and sums their counts. It keeps the id of the first."""
     newest = max(statements, key=lambda statement: statement.end)
     return replace(
         statements[0],

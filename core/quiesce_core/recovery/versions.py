@@ -1,4 +1,8 @@
-"""Rebuilds the successive versions of one record from the rows of archived changes, for the history and for undo."""
+"""Rebuilds the successive versions of one record from archived changes, for the history and for undo.
+
+A row of a change contains a full record, a deletion, or a *link change*, which describes how the edge lists of a
+vertex differ from the previous version. See docs/decisions/0199.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from quiesce.v1.changes_pb2 import ClusterChange
 
 
 class RecordReplay:
-    """A record to which changes are applied in order. A series of link changes edits one buffer, without copies.
+    """Applies changes to one record in order. Consecutive link changes edit a single buffer, without copying it.
 
     Args:
         record: the record before the first change, or None if it does not exist.
@@ -29,6 +33,7 @@ class RecordReplay:
         kind = columns.kinds[row]
         version = columns.versions[row]
         if kind != LINK_CHANGE_KIND:
+            # Kind 0 marks a deletion.
             self.reset(RawRecord(rid, version, RecordKind(kind), columns.bodies[row]) if kind else None)
             return
         if self._relinked_body is None:

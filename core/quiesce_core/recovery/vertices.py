@@ -1,8 +1,10 @@
-"""Vertices and edges as a recovery sees them. Nothing here does any I/O.
+"""Recognises and edits vertices and edges during a recovery. This module does no I/O.
 
-A *bag* is a field of a vertex that lists its edges of one class and one direction: see `sql.expressions.graph`. A
-recovery
-compares and replaces all other fields as a whole, but merges bags link by link.
+A *bag* is a vertex field that lists the edges of one class and direction, such as `out_Knows`: see
+`sql.expressions.graph`. A regular edge is a record whose `out` and `in` fields link to its two *ends*. A *lightweight*
+edge has no record, so the bags of its ends list each other directly.
+
+A recovery merges bags link by link. It compares and replaces every other field as a whole.
 """
 
 from __future__ import annotations
@@ -23,18 +25,18 @@ OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 
 
 class GraphSchema:
-    """Which records are vertices and edges, in any of the given definitions of one database."""
+    """Classifies records as vertices and edges, using the union of several schema versions of one database."""
 
     def __init__(self, *schemas: Schema) -> None:
         self.vertex_clusters: set[int] = set()
-        # The part of a bag's name after the direction, by the record cluster of the edges.
+        # For each record cluster of edges, the label in its bag names: `Knows` in `out_Knows`, and empty for class E.
         self.edge_labels: dict[int, str] = {}
         self._known_labels = {""}
         for schema in schemas:
             self.add_schema(schema)
 
     def add_schema(self, schema: Schema) -> None:
-        """Add the classes of one more definition."""
+        """Add the vertex and edge classes of another schema version."""
         self.vertex_clusters.update(schema.list_cluster_ids("V"))
         self._known_labels |= schema.get_subclass_names("E")
         for cluster in schema.list_cluster_ids("E"):
@@ -46,23 +48,24 @@ class GraphSchema:
         return record.rid.cluster in self.vertex_clusters and record.kind is RecordKind.DOCUMENT
 
     def is_edge(self, rid: RID) -> bool:
-        """Return whether an id is that of an edge."""
+        """Return whether an id belongs to an edge class."""
         return rid.cluster in self.edge_labels
 
     def is_bag(self, name: str, value: object) -> bool:
-        """Return whether a field of a vertex lists edges. A link named `in_charge` does not, without such a class."""
+        """Return whether a vertex field lists edges. `in_charge` qualifies only if `charge` is an edge class."""
         direction, separator, label = name.partition("_")
-        is_named_so = separator and direction in OPPOSITE_DIRECTIONS and to_lower_case(label) in self._known_labels
-        return bool(is_named_so) and can_hold_edges(value)
+        if not separator or direction not in OPPOSITE_DIRECTIONS:
+            return False
+        return to_lower_case(label) in self._known_labels and can_hold_edges(value)
 
     def find_ends(self, record: RawRecord) -> dict[str, RID]:
-        """Return the ends of an edge by their directions. Other records have none."""
+        """Return the ends of an edge, keyed by `out` and `in`. The result is empty for any other record."""
         if not self.is_edge(record.rid) or record.kind is RecordKind.BLOB:
             return {}
         return {name: end for name in OPPOSITE_DIRECTIONS if isinstance(end := record.get(name), RID)}
 
     def list_differences(self, before: RawRecord, after: RawRecord) -> list[FieldDifference]:
-        """Return the fields in which two states of a record differ, without bags."""
+        """Return the fields that differ between two versions of a record, ignoring bags."""
 
         def is_bag_in_both(name: str) -> bool:
             return all(self.is_bag(name, record[name]) for record in (before, after) if name in record)
@@ -84,15 +87,15 @@ def list_link_targets(record: RawRecord) -> list[RID]:
 
 
 class MutableVertex:
-    """A vertex whose bags can be changed. All other fields keep their bytes."""
+    """A vertex whose bags can be edited. All other fields are preserved byte for byte."""
 
     def __init__(self, record: RawRecord, graph: GraphSchema) -> None:
         self._body = record.body
         self._document = document = record.document()
         self.bag_types = {name: type(value) for name, value in document.items() if graph.is_bag(name, value)}
-        # The links in the body.
+        # The links as stored in the body, in their original order.
         self.stored_bags = {name: _list_bag_links(document[name]) for name in self.bag_types}
-        # How often each bag names each record.
+        # The edited state: the number of occurrences of each link in each bag.
         self.bags = {name: Counter(links) for name, links in self.stored_bags.items()}
 
     def accepts_links(self, name: str) -> bool:
@@ -100,66 +103,71 @@ class MutableVertex:
         return name in self.bags or self._document.get(name) is None
 
     def count_links(self, name: str, target: RID) -> int:
-        """Return how often a bag names a record."""
+        """Return how many times a bag lists `target`."""
         return self.bags[name][target] if name in self.bags else 0
 
     def find_bag(self, direction: str, edge: RID) -> str | None:
-        """Return the name of a bag of this direction that names an edge."""
+        """Return the name of a bag of this direction that lists the edge, or None."""
         return next((name for name, bag in self.bags.items() if edge in bag and name.startswith(f"{direction}_")), None)
 
     def set_link_count(self, name: str, target: RID, count: int) -> None:
-        """Let a bag name a record so many times."""
+        """Make a bag list `target` exactly `count` times."""
         bag = self.bags.setdefault(name, Counter())
         bag[target] = count
         if not count:
             del bag[target]
 
     def replace_bags(self, other: MutableVertex | None) -> None:
-        """Replace the links of all bags by those of another state of this vertex. None: by no links."""
+        """Take over the bags of another version of this vertex. If `other` is None, empty all bags."""
         self.bags = {name: Counter() for name in self.bags}
         if other is not None:
             self.bags.update(other.bags)
             self.bag_types = {**other.bag_types, **self.bag_types}
 
     def encode_without_bags(self, stored: MutableVertex) -> bytes:
-        """Return a body for an update of `stored`. It includes an untyped `[]`, which a node would not keep."""
+        """Return the body without bags, for an update of `stored`.
+
+        An untyped `[]` stays in the body, because the node would not preserve it.
+        """
         bag_types = (*self.bag_types.items(), *stored.bag_types.items())
         typed_names = {name for name, bag_type in bag_types if bag_type in (RID, LinkBag, LinkList, LinkSet)}
         names = typed_names.intersection(self.bags)
         return join_fields({name: field for name, field in split_body(self._body).items() if name not in names})
 
     def encode(self, model: MutableVertex | None) -> bytes:
-        """Return the body. Changed bags get the types and the order of `model`, and further links come last.
+        """Return the record body with the edited bags (edge lists).
 
-        A bag that becomes empty is removed if `model` lacks it.
+        `model` is the version of the vertex to imitate, by default this vertex before the edits. A changed bag gets
+        the type and link order that it has in `model`, and any additional links come last. A bag that becomes empty
+        is removed unless it exists in `model`.
         """
         model = model or self
         changed_bags = {}
         for name, bag in self.bags.items():
             if name in self.stored_bags and bag == Counter(self.stored_bags[name]):
                 continue
-            unplaced = bag.copy()
-            links = []
-            for link in model.stored_bags.get(name, ()):
-                if unplaced[link] > 0:
-                    unplaced[link] -= 1
-                    links.append(link)
-            links += unplaced.elements()
-            changed_bags[name] = _build_bag(model.bag_types.get(name) or self.bag_types.get(name), links)
+            links = _order_links(bag, preferred_order=model.stored_bags.get(name, []))
+            bag_type = model.bag_types.get(name) or self.bag_types.get(name)
+            changed_bags[name] = _build_bag(bag_type, links)
         removed_names = {name for name in changed_bags if not self.bags[name] and name not in model.bag_types}
         return _replace_bags(self._body, changed_bags, removed_names) if changed_bags else self._body
 
 
 def build_link_merge(before: MutableVertex, after: MutableVertex) -> VertexMerge | None:
-    """Return the merge that makes the same changes to the bags. None: it cannot add parallel lightweight edges."""
-    changed_links = {
-        (name, target)
-        for name in before.bags.keys() | after.bags.keys()
-        for target, _ in before.bags.get(name, Counter()).items() ^ after.bags.get(name, Counter()).items()
-    }
+    """Return a merge operation that turns the bags (edge lists) of `before` into the bags of `after`.
+
+    A merge lists only the changed links, so it preserves concurrent changes to other links. Returns None if a changed
+    link must occur more than once (parallel lightweight edges), which a merge cannot express.
+    """
+    changed_links: set[tuple[str, RID]] = set()
+    for name in before.bags.keys() | after.bags.keys():
+        old_counts = before.bags.get(name, Counter())
+        new_counts = after.bags.get(name, Counter())
+        changed_links.update((name, target) for target, _ in old_counts.items() ^ new_counts.items())
+
     merge = VertexMerge()
     for name, target in sorted(changed_links):
-        # Removing a link before adding it gives the same result if another client has added it meanwhile.
+        # Always remove the link first, so that the result is the same if another client added it in the meantime.
         merge.removed.add(field=name, target=target.to_proto())
         direction = name.partition("_")[0]
         for bag_name, bag in after.bags.items():
@@ -168,6 +176,18 @@ def build_link_merge(before: MutableVertex, after: MutableVertex) -> VertexMerge
                     return None
                 merge.added.add(field=bag_name, target=target.to_proto())
     return merge
+
+
+def _order_links(bag: Counter[RID], preferred_order: list[RID]) -> list[RID]:
+    """Return the links of a bag in the preferred order, followed by the links that this order does not include."""
+    unplaced = bag.copy()
+    links = []
+    for link in preferred_order:
+        if unplaced[link] > 0:
+            unplaced[link] -= 1
+            links.append(link)
+    links += unplaced.elements()
+    return links
 
 
 def _list_bag_links(value: Any) -> list[RID]:

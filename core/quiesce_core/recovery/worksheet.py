@@ -1,7 +1,10 @@
-"""The lists of a recovery, in a temporary SQLite database. So a part of any size needs little memory.
+"""The worksheet: a temporary SQLite database that holds the working state of a partial recovery or an undo.
 
-SQLite keeps a small database in memory. A large one gets a file in TMPDIR without a name, so nothing remains after a
-crash.
+It stores the tasks, the draft of their changes, and the progress of writing, so that a recovery of any size needs
+little memory. `planning.py` explains tasks, and `checks.py` explains claims and handovers of unique keys.
+
+SQLite keeps a small database in memory. A large one spills to an unnamed file in TMPDIR, so nothing is left behind
+after a crash.
 """
 
 from __future__ import annotations
@@ -37,11 +40,11 @@ from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
 Item = TypeVar("Item")
-# The bytes of ids sort like the ids.
+# Big-endian, so that packed record ids sort in id order.
 _ID = struct.Struct(">HQ")
 _IDS_PER_QUERY = 500
 _PAGE_BYTES = 4_096
-# Names of fields can be long, and the cluster stores notes with the job.
+# Notes are truncated to this length, because field names can be long, and the cluster stores notes with the job.
 _DETAIL_CHARACTERS = 300
 _TABLES = """
 PRAGMA journal_mode = OFF;
@@ -52,11 +55,11 @@ CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
 CREATE TABLE record_tasks (id BLOB PRIMARY KEY, version, kind, body, selected, reversal, depth, stage);
 CREATE INDEX record_tasks_by_depth ON record_tasks (stage, depth, id);
 CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
--- For an undo: the history of each record that the statement has written.
+-- For an undo: the history of each record that the statements wrote.
 CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
 -- For a recovery that continues an unfinished one: see `LaterWrites`.
 CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted) WITHOUT ROWID;
--- The old records that need a write. Those with the same `turn` above 0 need the same write.
+-- The record tasks that still need a write. Tasks with the same non-zero `turn` must be written together.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
 -- The draft. A record that is deleted has no body.
@@ -64,7 +67,7 @@ CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_vers
 -- The records that the recovery has changed in the cluster.
 CREATE TABLE written (id BLOB PRIMARY KEY, action) WITHOUT ROWID;
 CREATE TABLE notes (id, action, detail, is_draft, PRIMARY KEY (action, id)) WITHOUT ROWID;
--- The keys of unique indexes that changed records get or lose.
+-- The unique index keys that changed records claim or release.
 CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
 CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
 """
@@ -72,11 +75,11 @@ CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
 
 @contextlib.contextmanager
 def open_worksheet() -> Iterator[Worksheet]:
-    """Provide an empty worksheet. It takes at most half of the free space, because a node may use the same disk.
+    """Open an empty worksheet. It is limited to half of the free disk space, because a node may share the disk.
 
     Raises:
-        RecoveryTooLarge: it needs more.
-        RecoveryInterrupted: its file cannot be written.
+        RecoveryTooLarge: the worksheet exceeded that limit.
+        RecoveryInterrupted: the temporary file could not be written.
     """
     max_bytes = shutil.disk_usage(tempfile.gettempdir()).free // 2
     try:
@@ -86,13 +89,13 @@ def open_worksheet() -> Iterator[Worksheet]:
             yield Worksheet(connection)
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
-            limit = f"{format_size(max_bytes)} of disk space, half of what is free in the `spool_directory`"
+            limit = f"{format_size(max_bytes)} of disk space (half of the free space in `spool_directory`)"
             raise reasons.recovery_too_large(limit=limit) from error
-        raise reasons.recovery_interrupted(detail=f"its temporary file cannot be written: {error}") from error
+        raise reasons.recovery_interrupted(detail=f"its temporary file could not be written: {error}") from error
 
 
 class Worksheet:
-    """What a recovery wants, and what it changes. While a method yields from a table, do not change that table."""
+    """The tasks, draft and progress of one recovery. Do not modify a table while a method is yielding rows from it."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._execute = connection.execute
@@ -101,7 +104,7 @@ class Worksheet:
     # --- the records to read
 
     def request_records(self, ids: Iterable[RID], depth: int, *, selected: bool = False) -> None:
-        """Note records to read from the recovery point, unless they have tasks already."""
+        """Queue records to be read from the recovery point, unless they already have tasks."""
         self._execute_many(
             "INSERT INTO requested SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM record_tasks WHERE id = ?1)"
             " ON CONFLICT (id) DO UPDATE SET depth = min(depth, excluded.depth)",
@@ -109,12 +112,12 @@ class Worksheet:
         )
 
     def list_requested_pages(self) -> set[tuple[int, int]]:
-        """Return the record cluster and the number of each page with requested records."""
+        """Return `(record cluster, page number)` for each page that contains requested records."""
         ids = (_ID.unpack(key) for (key,) in self._execute("SELECT id FROM requested"))
         return {(cluster, position // PAGE_POSITIONS) for cluster, position in ids}
 
     def find_requests(self, first: RID, last: RID) -> dict[RID, tuple[int, bool]]:
-        """Return the depth of each requested record in a range, and whether it is selected."""
+        """Return `(depth, selected)` for each requested record from `first` to `last`, inclusive."""
         rows = self._execute("SELECT * FROM requested WHERE id BETWEEN ? AND ?", (_pack_id(first), _pack_id(last)))
         return {_unpack_id(key): (depth, bool(selected)) for key, depth, selected in rows}
 
@@ -141,7 +144,7 @@ class Worksheet:
     # --- the writes since an unfinished recovery began
 
     def add_later_writes(self, writes: Iterable[RawWatchedRecord]) -> None:
-        """Add writes, in the order of the log."""
+        """Add writes from the change log. They must be in log order."""
         for write in writes:
             old_version = write.version - 1 if write.action in ("update", "link") else None
             self._execute(
@@ -150,29 +153,29 @@ class Worksheet:
             )
 
     def find_later_writes(self, rid: RID) -> LaterWrites:
-        """Return what these writes tell about a record."""
+        """Return what happened to a record since the unfinished recovery began."""
         row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_pack_id(rid),)).fetchone()
         return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]))
 
     # --- tasks
 
     def add_record_tasks(self, records: Iterable[tuple[RecordTask, int, Stage]]) -> None:
-        """Add records, each with its depth and its stage."""
+        """Add record tasks, each given as `(task, depth, stage)`. A record that already has a task keeps it."""
         self._execute_many(
             "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
             (
-                (*_pack_record(record), selected, reversal and pickle.dumps(reversal), depth, int(stage))
+                (*_pack_record(record), selected, pickle.dumps(reversal) if reversal else None, depth, int(stage))
                 for (record, selected, reversal), depth, stage in records
             ),
         )
 
     def add_link_tasks(self, links: Iterable[LinkTask]) -> None:
-        """Add links of bags."""
+        """Add link tasks. A link that already has a task keeps it."""
         rows = ((*_pack_link(link), link.times, link.at_most) for link in links)
         self._execute_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, ?, 0)", rows)
 
     def find_old_record(self, rid: RID) -> RawRecord | None:
-        """Return the old state of a record."""
+        """Return the old state of a record, or None if the record has no task."""
         row = self._execute(
             "SELECT id, version, kind, body FROM record_tasks WHERE id = ?", (_pack_id(rid),)
         ).fetchone()
@@ -208,7 +211,7 @@ class Worksheet:
                 yield from batch_items(map(_unpack_record_task, rows), measure_task_bytes)
 
     def mark_needed(self, tasks: Sequence[PartTask], *, needed: bool) -> None:
-        """Note whether some tasks need a write. This is allowed while they are being read."""
+        """Set whether the tasks need a write. It is safe to call this while iterating over the tasks."""
         ids = ((_pack_id(task.record.rid),) for task in tasks if isinstance(task, RecordTask))
         if needed:
             self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
@@ -222,7 +225,7 @@ class Worksheet:
         return self._count("SELECT (SELECT count(*) FROM needed) + (SELECT count(*) FROM links WHERE needed)")
 
     def set_write_order(self, groups: Iterable[Iterable[RID]]) -> None:
-        """Let some records be written in this order, after the others. The records of a group share a write."""
+        """Schedule groups of records in this order, after the other records of their stage. No group is split."""
         self._execute("UPDATE needed SET turn = 0 WHERE turn")
         self._execute_many(
             "UPDATE needed SET turn = ? WHERE id = ?",
@@ -230,19 +233,20 @@ class Worksheet:
         )
 
     def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
-        """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
+        """Yield the tasks that need a write, in order, as batches of groups. Each group must go into one write."""
         yield from self._read_needed_records(Stage.EDGE_DELETIONS, Stage.EDGES)
         links = self._execute("SELECT * FROM links WHERE needed")
         yield from batch_items([_unpack_link(row)] for row in links)
         yield from self._read_needed_records(Stage.VERTEX_DELETIONS, Stage.VERTEX_DELETIONS)
 
     def _read_needed_records(self, first: Stage, last: Stage) -> Iterator[Sequence[Sequence[PartTask]]]:
-        # CROSS JOIN makes SQLite follow the index, so that it sorts no bodies.
+        # CROSS JOIN makes SQLite follow the index, so that it does not have to sort rows that contain bodies.
         rows = self._execute(
             "SELECT record_tasks.*, turn FROM needed CROSS JOIN record_tasks USING (id)"
             " WHERE needed.stage BETWEEN ? AND ? ORDER BY needed.stage, turn, needed.id",
             (int(first), int(last)),
         )
+        # Group by `turn` (the last column). If it is 0, use the id (the first column), so that the task stands alone.
         groups: Iterator[list[PartTask]] = (
             list(map(_unpack_record_task, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
         )
@@ -251,7 +255,10 @@ class Worksheet:
     # --- changes
 
     def add_to_draft(self, plan: WritePlan) -> None:
-        """Add the changes and notes of a write. A record keeps its first old state, and a relink hides no action."""
+        """Add the changes and notes of a planned write to the draft.
+
+        A record that is already in the draft keeps its original `before` state. A relink never replaces its action.
+        """
         self._execute_many(
             "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body,"
             " action = CASE excluded.action WHEN ? THEN action ELSE excluded.action END",
@@ -260,7 +267,7 @@ class Worksheet:
         self.add_notes(plan.notes, is_draft=True)
 
     def add_written(self, plan: WritePlan) -> None:
-        """Note a write that the cluster has applied."""
+        """Record a write that the cluster applied."""
         self._execute_many(
             "INSERT INTO written VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET action = ?2 WHERE ?3",
             ((_pack_id(rid), action, action != RECORD_ACTION_RELINK) for rid, action, _, _ in plan.changes),
@@ -273,43 +280,34 @@ class Worksheet:
         self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?)", rows)
 
     def clear_draft(self, *, keep_notes: bool = False) -> None:
-        """Forget the changes of the draft, their keys, and its notes. Notes that are kept stay for good."""
+        """Discard the draft's changes, unique keys and notes. With `keep_notes`, its notes become permanent instead."""
         self._execute("DELETE FROM changes")
         self._execute("DELETE FROM unique_keys")
         self._execute("UPDATE notes SET is_draft = 0" if keep_notes else "DELETE FROM notes WHERE is_draft")
 
     def get_action(self, rid: RID) -> RecordAction.ValueType:
-        """Return what the draft does with one of its records."""
+        """Return the action for a record, which must be in the draft."""
         (action,) = self._execute("SELECT action FROM changes WHERE id = ?", (_pack_id(rid),)).fetchone()
         return RecordAction.ValueType(action)
 
     def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, RawRecord | None]]:
-        """Yield the new states of the records among `ids` that have a change. None: the record is deleted."""
+        """Yield the id and new state of each of these records that is in the draft. The state of a deletion is None."""
         for keys in batch_items((_pack_id(rid) for rid in ids), max_count=_IDS_PER_QUERY):
-            query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({','.join('?' * len(keys))})"  # noqa: S608
-            for row in self._execute(query, keys):
-                yield _unpack_id(row[0]), None if row[3] is None else _unpack_record(*row)
+            placeholders = ",".join("?" * len(keys))
+            query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({placeholders})"  # noqa: S608
+            for key, version, kind, body in self._execute(query, keys):
+                record = None if body is None else _unpack_record(key, version, kind, body)
+                yield _unpack_id(key), record
 
     def read_changes(self) -> Iterator[list[PlannedChange]]:
-        """Yield all changes in batches, in the order of their ids."""
-        changes = (
-            PlannedChange(
-                _unpack_id(key),
-                action,
-                None if old_body is None else _unpack_record(key, old_version, kind, old_body),
-                None if body is None else _unpack_record(key, version, kind, body),
-            )
-            for key, version, kind, body, action, old_version, old_body in self._execute(
-                "SELECT * FROM changes ORDER BY id"
-            )
-        )
-        return batch_items(
-            changes, lambda change: change.size_bytes + len(change.before.body if change.before else b"")
-        )
+        """Yield the draft's changes in batches, in id order."""
+        rows = self._execute("SELECT * FROM changes ORDER BY id")
+        return batch_items(map(_unpack_change, rows), _measure_change_bytes)
 
     def count_changes(self, *, written: bool) -> Counter[RecordAction.ValueType]:
-        """Return the number of changed records by action: in the cluster, or in the draft."""
-        query = f"SELECT action, count(*) FROM {'written' if written else 'changes'} GROUP BY action"  # noqa: S608
+        """Count the changed records by action: those `written` to the cluster, or else those in the draft."""
+        table = "written" if written else "changes"
+        query = f"SELECT action, count(*) FROM {table} GROUP BY action"  # noqa: S608
         return Counter(dict(self._execute(query)))
 
     def list_changed_clusters(self) -> set[int]:
@@ -317,7 +315,7 @@ class Worksheet:
         return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM changes")}
 
     def read_notes(self, action: RecordAction.ValueType) -> Iterator[PlanNote]:
-        """Yield the notes with one action, in the order of their ids."""
+        """Yield the notes with the given action, in record id order."""
         rows = self._execute("SELECT id, detail FROM notes WHERE action = ? ORDER BY id", (action,))
         return (PlanNote(_unpack_id(key), action, detail) for key, detail in rows)
 
@@ -328,12 +326,12 @@ class Worksheet:
     # --- unique keys
 
     def add_unique_keys(self, rid: RID, index_name: str, keys: Iterable[bytes], *, claimed: bool) -> None:
-        """Note keys that a record gets or loses."""
+        """Store the unique keys that a record claims or, if `claimed` is false, releases."""
         rows = ((key, claimed, _pack_id(rid), index_name) for key in keys)
         self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
 
     def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
-        """Yield an index, a record, and the newest record that gets the same key."""
+        """Yield `(index name, record, rival)` for duplicate claims. The rival is the claimant with the highest id."""
         rows = self._execute(
             "SELECT index_name, id, last_id FROM (SELECT key, max(id) AS last_id FROM unique_keys WHERE is_claimed"
             " GROUP BY key HAVING count(*) > 1) JOIN unique_keys USING (key) WHERE is_claimed AND id < last_id"
@@ -341,7 +339,7 @@ class Worksheet:
         return ((index_name, _unpack_id(key), _unpack_id(other_key)) for index_name, key, other_key in rows)
 
     def read_key_handovers(self) -> Iterator[tuple[RID, RID]]:
-        """Yield each record that gets a key, with the record that loses it."""
+        """Yield `(taker, giver)` for each unique key that moves from one changed record to another."""
         rows = self._execute(
             "SELECT new.id, old.id FROM unique_keys new JOIN unique_keys old USING (key)"
             " WHERE new.is_claimed AND NOT old.is_claimed"
@@ -349,7 +347,7 @@ class Worksheet:
         return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
 
     def list_key_takers(self, giver: RID, index_name: str) -> list[RID]:
-        """Return the records that get the keys which a record loses in an index."""
+        """Return the records that claim the keys which `giver` releases in an index."""
         rows = self._execute(
             "SELECT new.id FROM unique_keys old CROSS JOIN unique_keys new USING (key)"
             " WHERE old.id = ? AND old.index_name = ? AND NOT old.is_claimed AND new.is_claimed",
@@ -358,7 +356,7 @@ class Worksheet:
         return [_unpack_id(key) for (key,) in rows]
 
     def read_late_handovers(self) -> Iterator[tuple[RID, RID]]:
-        """Yield the handovers whose key becomes free only in a later stage."""
+        """Yield `(taker, giver)` for each key that is released in a later stage than it is claimed."""
         rows = self._execute(
             "SELECT new.id, old.id FROM unique_keys new JOIN unique_keys old USING (key)"
             " JOIN needed taker ON taker.id = new.id JOIN needed giver ON giver.id = old.id"
@@ -367,14 +365,13 @@ class Worksheet:
         return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
 
     def read_new_keys(self) -> Iterator[tuple[str, list[tuple[bytes, RID]]]]:
-        """Yield the keys that a record gets and no changed record loses, in batches of one index."""
+        """Yield `(index name, batch of (key, claimant))` for the claimed keys that no changed record releases."""
         rows = self._execute("SELECT index_name, key, min(id) FROM unique_keys GROUP BY key HAVING min(is_claimed)")
         for index_name, index_rows in groupby(rows, key=lambda row: row[0]):
-            # As JSON, a key can be six times as long.
-            for claims in batch_items(
-                ((key, _unpack_id(rid)) for _, key, rid in index_rows), lambda claim: 8 * len(claim[0])
-            ):
-                yield index_name, claims
+            claims = ((key, _unpack_id(rid)) for _, key, rid in index_rows)
+            # Overestimate the size, because a key can be six times as long when it is encoded as JSON.
+            for batch in batch_items(claims, lambda claim: 8 * len(claim[0])):
+                yield index_name, batch
 
     def _count(self, query: str, *values: object) -> int:
         return int(self._execute(query, values).fetchone()[0])
@@ -383,7 +380,7 @@ class Worksheet:
 def batch_items(
     items: Iterable[Item], measure_bytes: Callable[[Item], int] = lambda _: 0, *, max_count: int = 0
 ) -> Iterator[list[Item]]:
-    """Yield items in batches of the size of one step, or of `max_count` items."""
+    """Yield items in batches, limited in count and bytes like one recovery step. `max_count` overrides the count."""
     batch: list[Item] = []
     size_bytes = 0
     for item in items:
@@ -404,6 +401,10 @@ def measure_task_bytes(task: PartTask) -> int:
     return len(task.record.body) + (len(task.reversal.latest.body) if task.reversal else 0)
 
 
+def _measure_change_bytes(change: PlannedChange) -> int:
+    return change.size_bytes + (len(change.before.body) if change.before else 0)
+
+
 def _pack_id(rid: RID) -> bytes:
     return _ID.pack(*rid.parts)
 
@@ -421,20 +422,31 @@ def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> RawRecor
 
 
 def _pack_change(change: PlannedChange) -> tuple[object, ...]:
+    """Return a change as a row of the `changes` table."""
     rid, action, before, after = change
     old_state = (None, None) if before is None else (before.version, before.body)
     if after is not None:
         return *_pack_record(after), action, *old_state
-    return _pack_id(rid), None, before and int(before.kind), None, action, *old_state
+    kind = None if before is None else int(before.kind)
+    return _pack_id(rid), None, kind, None, action, *old_state
+
+
+def _unpack_change(row: tuple[Any, ...]) -> PlannedChange:
+    key, version, kind, body, action, old_version, old_body = row
+    before = None if old_body is None else _unpack_record(key, old_version, kind, old_body)
+    after = None if body is None else _unpack_record(key, version, kind, body)
+    return PlannedChange(_unpack_id(key), action, before, after)
 
 
 def _unpickle(data: bytes) -> Any:
-    # Only this process has written the file.
+    # Unpickling is safe, because only this process writes the file.
     return pickle.loads(data)  # noqa: S301
 
 
 def _unpack_record_task(row: tuple[Any, ...]) -> RecordTask:
-    return RecordTask(_unpack_record(*row[:4]), bool(row[4]), row[5] and _unpickle(row[5]))
+    key, version, kind, body, selected, pickled_reversal = row[:6]
+    reversal = _unpickle(pickled_reversal) if pickled_reversal else None
+    return RecordTask(_unpack_record(key, version, kind, body), bool(selected), reversal)
 
 
 def _pack_link(link: LinkTask) -> tuple[bytes, str, bytes]:
@@ -442,4 +454,5 @@ def _pack_link(link: LinkTask) -> tuple[bytes, str, bytes]:
 
 
 def _unpack_link(row: tuple[Any, ...]) -> LinkTask:
-    return LinkTask(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3], bool(row[4]))
+    vertex, bag, target, times, at_most, _needed = row
+    return LinkTask(_unpack_id(vertex), bag, _unpack_id(target), times, bool(at_most))

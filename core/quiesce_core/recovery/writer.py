@@ -1,11 +1,14 @@
-"""Does the tasks of a worksheet: first as a draft, which changes nothing, and then in the cluster.
+"""Executes the tasks of a worksheet: first as a draft, which changes nothing, and then against the cluster.
 
-Both run the same planner on the same tasks, so a dry run equals what is then done. Each write is planned from records
-that were read just before it, and expects their versions. If another client was faster, the write is planned again,
-and smaller unless the recovery is atomic. If the nodes refuse it for a new reason, the rest needs a new draft.
+Both passes run the same planner on the same tasks, so a dry run predicts the real run.
 
-A popular vertex may get new edges faster than a write can be planned. So once a vertex has changed between two
-attempts, the nodes merge the planned difference into it, and its version is not expected: see docs/decisions/0199.
+Writes use optimistic concurrency control: each write is planned from freshly read records, and expects their versions.
+If another client modified one of them first, the write is planned again, with fewer tasks unless the recovery is
+atomic. If the nodes reject a write for a reason that the draft did not foresee, the remaining tasks need a new draft.
+
+A popular vertex may gain edges faster than a write can be planned. A vertex that changed between two attempts is
+therefore marked as *busy*. The nodes then merge the planned difference into it without checking its version. See
+docs/decisions/0199.
 """
 
 from __future__ import annotations
@@ -48,26 +51,28 @@ from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
 
-# The tasks of one group share a write.
+# The tasks of one group must be in the same write.
 TaskGroups = Sequence[Sequence[PartTask]]
-# The live records that one write may be planned from. Decoded, they take several times as much memory.
+# The maximum size of the live records read for one write. Once decoded, they take several times as much memory.
 _MAX_READ_BYTES = 2 * BATCH_BYTES
-# Many links of bags may change few records. This limits their memory.
+# Bounds the memory of an atomic write, in which a huge number of link tasks may change only a few records.
 MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
+# The maximum random pause before a retry grows with each failure, up to a limit.
+_PAUSE_PER_FAILURE_S = 0.01
 _MAX_PAUSE_S = 0.2
-# More than an operation has in a request besides its body, and a record in the store.
+# An upper bound for the size of an operation or a stored record, excluding its body.
 _OVERHEAD_BYTES = 128
 
 
 class DraftOutdatedError(Exception):
-    """A conflict has arisen since the draft. The write that has met it was not applied."""
+    """A new conflict arose after the draft was made. The write that ran into it was not applied."""
 
 
 class LiveDatabase:
-    """The database in the cluster. `schema` is its definition at the time of the draft.
+    """Reads and writes the target database in the running cluster. `schema` is its schema as of the draft.
 
-    All writes have the id `statement_id`. So the history shows them as one statement, which can be undone. If
-    that statement is an undo, `undoes` has the statements that it reverts.
+    All writes carry `statement_id`, so the history shows them as one statement, which can be undone. If that
+    statement is an undo, `undoes` lists the statements that it reverts.
     """
 
     def __init__(
@@ -89,18 +94,18 @@ class LiveDatabase:
             statement_id=self.statement_id,
             undoes=self._unrecorded_undoes,
         )
-        # The list may have 80 kB, and an undo of busy records takes thousands of small steps.
+        # Send the list only once. It can be 80 kB long, and an undo of busy records takes thousands of small steps.
         self._unrecorded_undoes = ()
 
     async def refresh_schema(self) -> None:
-        """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
+        """Reload the schema. Raises DatabaseReplaced if the name now belongs to a different database."""
         schema = CompiledSchema(await self.client.raw.get_definition(self.schema.name))
         if schema.id != self.schema.id:
             raise reasons.database_replaced(database=schema.name)
         self.schema = schema
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, RawRecord]]:
-        """Yield the records that exist, in parts that fit into one answer."""
+        """Yield the records among `ids` that exist, in batches that each fit in one response."""
         chunks = list(batch_items(sorted(ids), max_count=GET_IDS))
         while chunks:
             chunk = chunks.pop()
@@ -115,14 +120,14 @@ class LiveDatabase:
                 yield {record.rid: record for record in map(RawRecord.from_proto, response.records)}
 
     async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
-        """Return the ids without a record."""
+        """Return the ids for which no record exists."""
         missing = set(ids)
         async for records in self.read_records(missing):
             missing.difference_update(records)
         return missing
 
     async def read_events(self, after_index: int) -> AsyncGenerator[RawWatchEvent]:
-        """Yield the transactions from a log index up to now, as far as the change log has them."""
+        """Yield the transactions after a log index up to now, as far as the change log still contains them."""
         with suppress_errors(reasons.change_log_off, ChangesTrimmed):
             async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
                 end = (await anext(events)).token
@@ -137,7 +142,7 @@ class LiveDatabase:
 class PartWriter:
     """Plans and applies the writes of a recovery.
 
-    A record that is put back gets a version that is at least `version_jump` above that of the old record.
+    A record that is put back gets a version at least `version_jump` above its old version.
     """
 
     def __init__(
@@ -149,12 +154,12 @@ class PartWriter:
         self._attempt = attempt
         self._version_jump = version_jump
         self.has_begun = False
-        # The versions of the vertices in the last write, if it has failed.
+        # The versions of the vertices in the last write, if that write failed.
         self._attempted_versions: dict[RID, int] = {}
         self._busy_vertices: set[RID] = set()
 
     async def draft_changes(self) -> None:
-        """Replace the draft, and mark the tasks that need a write. After `write_changes`, draft only what is left."""
+        """Rebuild the draft, and mark the tasks that need a write. Once writing has begun, draft only the remainder."""
         self._sheet.clear_draft()
         batches = self._sheet.read_tasks()
         if self.has_begun:
@@ -167,6 +172,7 @@ class PartWriter:
             done += len(tasks)
 
     async def _draft_tasks(self, tasks: Sequence[PartTask]) -> None:
+        """Add the changes of these tasks to the draft. If they are too large for one write, draft each half."""
         try:
             plan = await self._plan_write(tasks, on_draft=True)
         except BatchTooLarge:
@@ -182,13 +188,14 @@ class PartWriter:
         await self._draft_tasks(tasks[len(tasks) // 2 :])
 
     async def fits_one_write(self, schema: CompiledSchema) -> bool:
-        """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
+        """Return whether all drafted changes fit in one write. `schema` must include the classes to be recreated."""
         if self._sheet.count_needed() > MAX_ATOMIC_TASKS:
             return False
         tasks: list[PartTask] = []
         size_bytes = 0
         for groups in self._sheet.read_needed_tasks():
-            tasks += (batch := list(chain.from_iterable(groups)))
+            batch = list(chain.from_iterable(groups))
+            tasks += batch
             size_bytes += sum(map(measure_task_bytes, batch))
             if size_bytes > _MAX_READ_BYTES:
                 return False
@@ -199,11 +206,15 @@ class PartWriter:
         return True
 
     async def write_changes(self, *, atomic: bool, max_attempts: int) -> None:
-        """Do the needed tasks in the cluster, and note in the worksheet what was written.
+        """Write all remaining tasks to the cluster, and record the progress in the worksheet.
+
+        Each write (a step) covers one or more indivisible groups of tasks. The step size is halved when a write is
+        too large or loses a race with another client, and grows by a quarter after each success. With `atomic`, all
+        tasks form a single group.
 
         Raises:
-            RecoveryContended: other clients were faster `max_attempts` times, in a write that cannot get smaller.
-            DraftOutdatedError: a conflict has arisen.
+            AtomicWriteContended, RecoveryContended: a step with only one group lost `max_attempts` races.
+            DraftOutdatedError: a new conflict arose.
         """
         self._sheet.clear_draft(keep_notes=True)
         self.has_begun = True
@@ -211,7 +222,9 @@ class PartWriter:
         done = 0
         total = self._sheet.count_needed()
         if atomic and total:
-            batches = [[[task for groups in batches for group in groups for task in group]]]
+            single_group = [task for groups in batches for group in groups for task in group]
+            batches = [[single_group]]
+
         max_groups = RECOVERY_STEP_RECORDS
         failures = 0
         for groups in map(list, batches):
@@ -221,20 +234,19 @@ class PartWriter:
                     await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
                 except BatchTooLarge:
                     if atomic and self._busy_vertices:
-                        detail = f"{min(self._busy_vertices)} has changed, and merging needs more than one write"
+                        busy_vertex = min(self._busy_vertices)
+                        detail = f"{busy_vertex} was modified concurrently, and merging needs more than one write"
                         raise reasons.atomic_write_contended(detail=detail) from None
                     if len(step) == 1:
                         raise
                     max_groups = len(step) // 2
                 except (StaleVersion, UnknownRecord) as error:
-                    if len(step) == 1 and (failures := failures + 1) == max_attempts:
-                        detail = f"{error.fields['rid']} changed during the last of {failures} attempts"
-                        raise (reasons.atomic_write_contended if atomic else reasons.recovery_contended)(
-                            detail=detail
-                        ) from None
-                    # Other clients hit a smaller write less often.
+                    if len(step) == 1:
+                        failures += 1
+                        _check_attempts_left(error, failures, max_attempts, atomic=atomic)
                     max_groups = max(len(step) // 2, 1)
-                    await asyncio.sleep(random.uniform(0, min(0.01 * failures, _MAX_PAUSE_S)))  # noqa: S311
+                    max_pause_s = min(_PAUSE_PER_FAILURE_S * failures, _MAX_PAUSE_S)
+                    await asyncio.sleep(random.uniform(0, max_pause_s))  # noqa: S311
                 else:
                     del groups[: len(step)]
                     done += sum(map(len, step))
@@ -242,45 +254,65 @@ class PartWriter:
                     failures = 0
 
     async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool) -> None:
+        """Plan one write from the live records, apply it, and mark its tasks as done."""
         await self._attempt.check_ownership()
         plan = await self._plan_write(tasks, on_draft=False)
         if any(note.action == RECORD_ACTION_CONFLICT for note in plan.notes):
             raise DraftOutdatedError
-        # After an atomic write, only a takeover that overwrites would touch the records again.
+        # An atomic write normally needs no version floor. Only with `overwrite` would an attempt that takes the job
+        # over write the same records again.
         needs_floor = not atomic or self._rules.on_conflict == ON_CONFLICT_OVERWRITE
         await self._apply_plan(plan, self._attempt.version_floor if needs_floor else 0)
         self._sheet.add_written(plan)
         self._sheet.mark_needed(tasks, needed=False)
 
-    async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
-        if not plan.changes:
-            return
-        self._note_busy_vertices(plan)
+    def _build_operations(self, plan: WritePlan, version_floor: int) -> list[records_pb2.Operation]:
+        """Translate a plan into write operations that fail if any record changed since it was read.
+
+        The exception is a busy vertex, one that other clients modified during an earlier attempt: where possible,
+        its changes are merged without a version check. Unless only its links change, a recovered record gets at
+        least the version `version_floor`, by which a repeated run recognizes it.
+        """
         operations = [
             expect(record.rid, version=None if record.rid in self._busy_vertices else record.version)
             for record in plan.expected
         ]
         for rid, action, before, after in plan.changes:
             if after is None:
-                # The plan contains the changes of the vertices too, so the node must not add its own.
+                # The plan already updates the affected vertices, so `unsafe` turns off the node's graph maintenance.
                 deletion = delete(rid, expected_version=before.version if before else None)
                 deletion.delete.unsafe = True
                 operations.append(deletion)
                 continue
+
+            only_links = action == RECORD_ACTION_RELINK
+            min_version = 0 if only_links else version_floor
+            if before is None:
+                min_version = max(min_version, after.version + self._version_jump)
             put = records_pb2.Put(
                 cluster=after.rid.cluster,
                 position=after.rid.position,
                 kind=records_pb2.RecordKind.ValueType(after.kind),
                 body=after.body,
                 expected_version=0 if before is None else before.version,
-                min_version=max(
-                    after.version + self._version_jump if before is None else 0,
-                    0 if action == RECORD_ACTION_RELINK else version_floor,
-                ),
+                min_version=min_version,
             )
             if before is not None and rid in self._busy_vertices:
-                self._convert_to_merge(put, before, after, only_links=action == RECORD_ACTION_RELINK)
+                self._convert_to_merge(put, before, after, only_links=only_links)
             operations.append(records_pb2.Operation(put=put))
+        return operations
+
+    async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
+        """Send a plan to the cluster as one write.
+
+        Raises:
+            DraftOutdatedError: the write violates the schema, a unique index or the graph rules. These were checked
+                when the changes were first planned (the draft), so the database must have changed since.
+        """
+        if not plan.changes:
+            return
+        self._detect_busy_vertices(plan)
+        operations = self._build_operations(plan, version_floor)
         hit_failpoint("recovery.part.write.before")
         try:
             await self._live.write(operations)
@@ -300,8 +332,9 @@ class PartWriter:
         self._attempted_versions.clear()
         hit_failpoint("recovery.part.write.after")
 
-    def _note_busy_vertices(self, plan: WritePlan) -> None:
-        records = (*plan.expected, *filter(None, (change.before for change in plan.changes)))
+    def _detect_busy_vertices(self, plan: WritePlan) -> None:
+        """Mark the vertices whose version changed since the last failed write as busy."""
+        records = _list_live_records(plan)
         versions = {record.rid: record.version for record in records if self._rules.graph.is_vertex(record)}
         self._busy_vertices.update(
             rid for rid, version in versions.items() if self._attempted_versions.get(rid, version) != version
@@ -309,31 +342,38 @@ class PartWriter:
         self._attempted_versions = versions
 
     def _convert_to_merge(self, put: records_pb2.Put, before: RawRecord, after: RawRecord, *, only_links: bool) -> None:
-        """Let a put keep the edges that its vertex gains or loses meanwhile, if a merge can express the change."""
+        """Turn a vertex's put into a merge that preserves concurrent edge changes, if a merge can express it."""
         graph = self._rules.graph
         old = MutableVertex(before, graph)
         new = MutableVertex(after, graph)
         plan = self._live.schema.get_cluster_plan(before.rid.cluster)
-        # The nodes do not know the classes that were dropped, so they recognize their edge fields only by the type.
+        # If an edge class was dropped, the nodes can recognise its bags only by their type, not by their name.
         has_known_bags = all(
             bag_type is LinkBag or self._live.schema.names_edge_class(name) for name, bag_type in old.bag_types.items()
         )
-        if plan is None or not plan.is_vertex or not has_known_bags or (merge := build_link_merge(old, new)) is None:
+        if plan is None or not plan.is_vertex or not has_known_bags:
             return
+        merge = build_link_merge(old, new)
+        if merge is None:
+            return
+
         put.expected_version = 0
         put.merge.CopyFrom(merge)
         put.merge.expected_body = b"" if only_links else old.encode_without_bags(old)
         put.body = b"" if only_links else new.encode_without_bags(old)
 
     async def _plan_write(self, tasks: Sequence[PartTask], *, on_draft: bool) -> WritePlan:
-        """Read the records for some tasks, and plan their write. With `on_draft`, earlier drafts count as written.
+        """Read the live records that the tasks need, and plan one write for them.
+
+        With `on_draft`, the changes that are already in the draft are treated as if they had been written.
 
         Raises:
-            BatchTooLarge: the tasks do not fit into one write.
+            BatchTooLarge: the tasks do not fit in one write.
         """
         records: dict[RID, RawRecord] = {}
         read_ids: set[RID] = set()
         size_bytes = 0
+        # Read in rounds, because a record can reveal more ids, such as the current ends of an edge.
         while ids := list_ids_to_read(tasks, records, self._rules) - read_ids:
             read_ids |= ids
             async with contextlib.aclosing(self._read_records(ids, on_draft=on_draft)) as answers:
@@ -342,6 +382,7 @@ class PartWriter:
                     size_bytes += len(record.body)
                     if size_bytes > _MAX_READ_BYTES:
                         raise BatchTooLarge(size=size_bytes, unit="bytes to read", limit=_MAX_READ_BYTES)
+
         plan = plan_write(tasks, records, self._rules)
         if (count := len(plan.changes) + len(plan.expected)) > BATCH_OPERATIONS:
             raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
@@ -351,29 +392,45 @@ class PartWriter:
 
     async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[RawRecord]:
         drafted_ids = set()
-        for rid, drafted in self._sheet.read_changed_records(ids) if on_draft else ():
-            drafted_ids.add(rid)
-            if drafted is not None:
-                yield drafted
+        if on_draft:
+            for rid, drafted in self._sheet.read_changed_records(ids):
+                drafted_ids.add(rid)
+                if drafted is not None:
+                    yield drafted
         async with contextlib.aclosing(self._live.read_records(ids - drafted_ids)) as answers:
             async for records in answers:
                 for record in records.values():
                     yield record
 
 
+def _check_attempts_left(error: QuiesceError, failures: int, max_attempts: int, *, atomic: bool) -> None:
+    """Give up if a write has lost `max_attempts` races with other clients. `error` is the latest failure."""
+    if failures == max_attempts:
+        reason = reasons.atomic_write_contended if atomic else reasons.recovery_contended
+        raise reason(detail=f"{error.fields['rid']} changed during the last of {failures} attempts") from None
+
+
+def _list_live_records(plan: WritePlan) -> list[RawRecord]:
+    """Return the existing records that a plan relies on or modifies."""
+    return [*plan.expected, *(change.before for change in plan.changes if change.before is not None)]
+
+
 def _check_budget(plan: WritePlan, schema: CompiledSchema) -> None:
-    """Pay for a write as the nodes do, or a little more.
+    """Check that a plan stays within the work budget that the nodes allow for one write.
+
+    This mirrors the nodes' cost accounting, and errs on the high side.
 
     Raises:
-        BatchTooLarge: it is above the budget of one write.
+        BatchTooLarge: the write exceeds the budget.
         InvalidDocument: one of its records has too many index keys.
     """
     budget = WriteBudget(enforced=True)
     operations = len(plan.changes) + len(plan.expected)
     body_bytes = sum(len(change.after.body) for change in plan.changes if change.after is not None)
     budget.pay_for_request(operations, body_bytes + operations * _OVERHEAD_BYTES)
-    for record in (*plan.expected, *filter(None, (change.before for change in plan.changes))):
+    for record in _list_live_records(plan):
         budget.pay_for_stored_record(len(record.body) + _OVERHEAD_BYTES)
+
     for rid, _, before, after in plan.changes:
         if (class_plan := schema.get_cluster_plan(rid.cluster)) is None:
             continue

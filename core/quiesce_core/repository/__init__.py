@@ -1,10 +1,12 @@
-"""Repositories store snapshots. They can be used without a cluster. docs/formats/repository.md describes the format.
+"""Backup repositories: directories or buckets that store snapshots, and can be used without a running cluster.
 
-`open_repository` returns a Repository, which lists and publishes snapshots. `RecoveryPoint` reads one, and
-`check_repository` checks them. Objects are never overwritten, and nothing is removed without the markers of
-`markers.py`, because other processes may use it.
+`open_repository` returns a Repository, which lists and publishes snapshots. `RecoveryPoint` reads a snapshot, and
+`check_repository` checks snapshots for damage. docs/formats/repository.md describes the format.
 
-The folders, from the bottom up: storage/, keys/, archive/, snapshots/, maintenance/.
+Other processes may use the repository at the same time. Therefore intact objects are never overwritten, and
+deletions are announced first with a marker (see markers.py).
+
+The subpackages, from the lowest layer up: storage/, keys/, archive/, snapshots/, maintenance/.
 """
 
 from quiesce_core.base.store_timeouts import RetryLimit

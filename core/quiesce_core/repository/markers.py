@@ -1,7 +1,11 @@
-"""Notes: small sealed objects by which the processes that use a repository coordinate their work.
+"""Markers: small JSON objects with a checksum, through which the processes that share a repository coordinate.
 
-Each note is written once, by its owner. docs/formats/repository.md, "Who works at the same time", describes the formats
-and the rules.
+A repository has no mutual exclusion, and any process may crash or be suspended. Conflicting actions therefore
+follow the rule "announce, then check": each process first writes a marker for its own action, and then reads the
+markers of the others. At least one of them sees the conflict, regardless of their clocks.
+
+A marker is written once by its owner and never modified. `by` identifies the owner, and times are Unix
+milliseconds. docs/formats/repository.md describes the formats and the protocol.
 """
 
 from __future__ import annotations
@@ -25,8 +29,8 @@ _SUFFIX = ".json"
 class Pin(msgspec.Struct, frozen=True):
     """Protects a snapshot from removal.
 
-    With `until_ms` None, a user has set the pin, and it holds until a user removes it. Other pins belong to a restore
-    or a check, and end by themselves.
+    If `until_ms` is None, a user set the pin, and it remains until a user removes it. Otherwise it belongs to a
+    reader, such as a restore or a check, and expires automatically.
     """
 
     snapshot_id: str
@@ -39,7 +43,7 @@ class Pin(msgspec.Struct, frozen=True):
 class WriterMarker(msgspec.Struct, frozen=True):
     """A snapshot is being written. `seen` is the number of the garbage list that the writer read before it began.
 
-    For a backup, `snapshot_id` is the id of the job, because each attempt of the job has another snapshot id.
+    For a backup, `snapshot_id` holds the job id, because each attempt of the job uses a different snapshot id.
     """
 
     snapshot_id: str
@@ -59,7 +63,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class DeletionMarker(msgspec.Struct, frozen=True):
-    """The manifest of a snapshot is about to be removed."""
+    """A snapshot is about to be deleted (a delete intent), or was deliberately deleted (a tombstone)."""
 
     snapshot_id: str
     by: str
@@ -74,8 +78,8 @@ class Sweep(msgspec.Struct, frozen=True):
     objects: list[str]
 
 
-class DamageNote(msgspec.Struct, frozen=True):
-    """A check or a backup has found these objects damaged or missing. New snapshots must not use them."""
+class DamageMarker(msgspec.Struct, frozen=True):
+    """A check or a backup found these objects damaged or missing. New snapshots must not use them."""
 
     by: str
     at_ms: int
@@ -95,7 +99,7 @@ Marker = TypeVar("Marker", bound=msgspec.Struct)
 
 @dataclass(frozen=True, slots=True)
 class StoredMarker(Generic[Marker]):
-    """A note with the name of its object and its subject, such as a snapshot id."""
+    """A marker with its object name and its subject, such as a snapshot id."""
 
     name: str
     subject: str
@@ -103,7 +107,7 @@ class StoredMarker(Generic[Marker]):
 
 
 class MarkerStore(Generic[Marker]):
-    """The notes of one kind. Their objects are below `prefix`."""
+    """Reads and writes the markers of one kind, which are stored as `<prefix>/<subject>.<random>.json`."""
 
     def __init__(self, objects: ObjectStore, marker_type: type[Marker], prefix: str) -> None:
         self._objects = objects
@@ -111,16 +115,16 @@ class MarkerStore(Generic[Marker]):
         self._prefix = prefix
 
     def add(self, subject: str, marker: Marker) -> str:
-        """Write a note durably under a unique name, and return the name."""
+        """Durably write a marker under a unique name, and return the name."""
         name = f"{self._prefix}/{subject}.{os.urandom(8).hex()}{_SUFFIX}"
         self._objects.put_if_absent(name, seal_json(marker))
         return name
 
     def add_removable(self, subject: str, marker: Marker) -> str:
-        """Like `add`, for a note of a deletion that is tried again and again until it succeeds.
+        """Like `add`, for a marker that announces a deletion which is retried until it succeeds.
 
-        If the storage deletes nothing, each attempt would leave a note, and other processes must read them all. So if
-        an earlier note remains, a note with a fixed name first proves that notes can be removed.
+        If the storage refuses all deletions, every attempt would leave another marker for other processes to read.
+        So if an earlier marker still exists, first write and delete a probe with a fixed name, and fail if that fails.
         """
         if self.list_names(subject):
             probe_name = f"{self._prefix}/{subject}.probe{_SUFFIX}"
@@ -129,14 +133,14 @@ class MarkerStore(Generic[Marker]):
         return self.add(subject, marker)
 
     def replace(self, subject: str, marker: Marker) -> None:
-        """Write a note, and then remove the earlier notes about its subject."""
+        """Write a marker, and then remove the earlier markers with the same subject."""
         old_names = self.list_names(subject)
         self.add(subject, marker)
         for name, _ in old_names:
             self.remove(name)
 
     def list_names(self, subject: str = "") -> list[tuple[str, str]]:
-        """Return (name, subject) of all notes, or only of those about `subject`. This reads no notes."""
+        """Return (name, subject) for all markers, or only for `subject`, without reading their contents."""
         names = []
         for info in self._objects.list_objects(self._prefix):
             marker_subject = info.name.removeprefix(f"{self._prefix}/").partition(".")[0]
@@ -145,31 +149,33 @@ class MarkerStore(Generic[Marker]):
         return names
 
     def read_all(self, subject: str = "") -> list[StoredMarker[Marker]]:
-        """Return the notes about a subject, or all.
+        """Return all markers, or only the markers for `subject`.
 
         Raises:
-            DamagedObject: a note cannot be read, so its meaning is unknown.
+            DamagedObject: a marker cannot be read, so its meaning is unknown.
         """
-        entries = ((name, marker_subject, self.read(name)) for name, marker_subject in self.list_names(subject))
-        return [
-            StoredMarker(name, marker_subject, marker) for name, marker_subject, marker in entries if marker is not None
-        ]
+        stored_markers = []
+        for name, marker_subject in self.list_names(subject):
+            marker = self.read(name)
+            if marker is not None:
+                stored_markers.append(StoredMarker(name, marker_subject, marker))
+        return stored_markers
 
     def iter_oldest_first(self) -> Iterator[tuple[str, Marker]]:
-        """Yield (name, note) in the order in which the storage got the notes. They are read as they are needed.
+        """Yield (name, marker) in order of the storage's modification time, reading each marker lazily.
 
         Raises:
-            DamagedObject: a note cannot be read.
+            DamagedObject: a marker cannot be read.
         """
         for info in sorted(self._objects.list_objects(self._prefix), key=lambda info: info.modified_ms):
             if info.name.endswith(_SUFFIX) and (marker := self.read(info.name)) is not None:
                 yield info.name, marker
 
     def read(self, name: str) -> Marker | None:
-        """Return a note; None if it has been removed.
+        """Return a marker, or None if it has been removed.
 
         Raises:
-            DamagedObject: the note cannot be read.
+            DamagedObject: the marker cannot be read.
         """
         try:
             return unseal_json_as(self._marker_type, self._objects.get(name))
@@ -179,7 +185,7 @@ class MarkerStore(Generic[Marker]):
             raise DamagedObject(object=name, repository=self._objects.location, detail=error) from error
 
     def exists(self, name: str) -> bool:
-        """Return whether a note is still there. This does not read it."""
+        """Return whether a marker still exists, without reading it."""
         try:
             self._objects.get_size(name)
         except FileNotFoundError:
@@ -187,11 +193,11 @@ class MarkerStore(Generic[Marker]):
         return True
 
     def remove(self, name: str) -> None:
-        """Remove a note. It is no error if the note is already gone."""
+        """Remove a marker, if it still exists."""
         self._objects.delete(name)
 
     def remove_all(self, subject: str) -> None:
-        """Remove all notes about a subject."""
+        """Remove all markers for a subject."""
         for name, _ in self.list_names(subject):
             self.remove(name)
 
@@ -202,7 +208,7 @@ def open_pins(objects: ObjectStore) -> MarkerStore[Pin]:
 
 
 def open_writers(objects: ObjectStore) -> MarkerStore[WriterMarker]:
-    """Return the notes of the active writers."""
+    """Return the markers of running backups and copies."""
     return MarkerStore(objects, WriterMarker, storage.WRITERS)
 
 
@@ -212,19 +218,20 @@ def open_claims(objects: ObjectStore) -> MarkerStore[Claim]:
 
 
 def open_delete_intents(objects: ObjectStore) -> MarkerStore[DeletionMarker]:
-    """Return the notes about snapshots that are about to be removed."""
+    """Return the markers for snapshots that are about to be deleted."""
     return MarkerStore(objects, DeletionMarker, storage.DELETE_INTENTS)
 
 
 def open_tombstones(objects: ObjectStore) -> MarkerStore[DeletionMarker]:
-    """Return the notes about snapshots that were deleted. All other snapshots that disappear are lost."""
+    """Return the markers for deleted snapshots. A snapshot that disappears without a tombstone is considered lost."""
     return MarkerStore(objects, DeletionMarker, storage.TOMBSTONES)
 
 
 def find_deleted_snapshots(objects: ObjectStore, snapshot_ids: Collection[str]) -> set[str]:
     """Return which of these snapshots Quiesce has deleted.
 
-    The notes are read, because encryption does not keep an attacker from creating an object with the right name.
+    The tombstones are read and not just listed, because an attacker can create an object with the right name even
+    in an encrypted repository.
     """
     tombstones = open_tombstones(objects)
     deleted_ids = set[str]()
@@ -236,12 +243,12 @@ def find_deleted_snapshots(objects: ObjectStore, snapshot_ids: Collection[str]) 
 
 
 def open_archive_starts(objects: ObjectStore, folder: str) -> MarkerStore[ArchiveStart]:
-    """Return the notes about the beginning of the archive in a cluster's folder. The highest group counts."""
+    """Return the markers that record where the archive in `folder` starts. The highest group takes precedence."""
     return MarkerStore(objects, ArchiveStart, f"{storage.ARCHIVE_STARTS}/{folder}")
 
 
 def open_sweeps(objects: ObjectStore) -> MarkerStore[Sweep]:
-    """Return the notes about objects that are about to be removed."""
+    """Return the markers for objects that garbage collection is about to delete."""
     return MarkerStore(objects, Sweep, storage.SWEEPS)
 
 
@@ -249,16 +256,15 @@ def find_unusable_objects(objects: ObjectStore) -> set[str]:
     """Return the objects that a new snapshot must not use: they are about to be removed, or damaged.
 
     Raises:
-        DamagedObject: the note about a removal cannot be read.
+        DamagedObject: a sweep marker cannot be read.
     """
-    return {name for sweep in open_sweeps(objects).read_all() for name in sweep.value.objects} | read_damaged_objects(
-        objects
-    )
+    swept_names = {name for sweep in open_sweeps(objects).read_all() for name in sweep.value.objects}
+    return swept_names | read_damaged_objects(objects)
 
 
 def read_damaged_objects(objects: ObjectStore) -> set[str]:
-    """Return the objects that are known to be damaged. Notes that cannot be read are ignored."""
-    store = MarkerStore(objects, DamageNote, storage.DAMAGED)
+    """Return the objects that are marked as damaged. Unreadable markers are ignored."""
+    store = MarkerStore(objects, DamageMarker, storage.DAMAGED)
     damaged_names: set[str] = set()
     for name, _ in store.list_names():
         with contextlib.suppress(DamagedObject):
@@ -268,29 +274,32 @@ def read_damaged_objects(objects: ObjectStore) -> set[str]:
 
 
 def add_damaged_objects(objects: ObjectStore, damaged_names: set[str], now_ms: int) -> None:
-    """Record that these objects are damaged. This removes no note, because a node may lack the right to do that."""
-    if damaged_names and (new_names := damaged_names - read_damaged_objects(objects)):
-        note = DamageNote(describe_process(), now_ms, sorted(new_names))
-        MarkerStore(objects, DamageNote, storage.DAMAGED).add("damage", note)
+    """Mark objects as damaged. This never removes a marker, because a node may not have permission to delete."""
+    if not damaged_names:
+        return
+    new_names = damaged_names - read_damaged_objects(objects)
+    if new_names:
+        marker = DamageMarker(describe_process(), now_ms, sorted(new_names))
+        MarkerStore(objects, DamageMarker, storage.DAMAGED).add("damage", marker)
 
 
 def update_damaged_objects(
     objects: ObjectStore, damaged_names: Collection[str], intact_names: Collection[str], now_ms: int
 ) -> None:
     """Record that `damaged_names` are damaged, and that `intact_names` are intact or no longer needed."""
-    store = MarkerStore(objects, DamageNote, storage.DAMAGED)
-    # Read the names first. So a note that another process writes now is not lost.
+    store = MarkerStore(objects, DamageMarker, storage.DAMAGED)
+    # List the markers to remove before reading their contents, so that a concurrently written marker is not lost.
     old_markers = store.list_names()
     old_damaged = read_damaged_objects(objects)
     new_damaged = old_damaged.union(damaged_names).difference(intact_names)
     if new_damaged == old_damaged:
         return
     if new_damaged:
-        store.add("damage", DamageNote(describe_process(), now_ms, sorted(new_damaged)))
+        store.add("damage", DamageMarker(describe_process(), now_ms, sorted(new_damaged)))
     for name, _ in old_markers:
         store.remove(name)
 
 
 def describe_process() -> str:
-    """Return the name of this process for its notes. Only people read it."""
+    """Describe this process for the `by` field of its markers. The description is informational only."""
     return f"process {os.getpid()} on {os.uname().nodename}"

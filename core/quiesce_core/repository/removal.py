@@ -1,6 +1,8 @@
-"""Removes snapshots, and protects them from removal by pins: for a user, or while a process reads a snapshot.
+"""Deletes snapshots, and pins them against deletion, either for a user or while a process reads them.
 
-A snapshot is removed by removing its manifest. Objects that only this snapshot needed become garbage.
+Deleting a snapshot deletes its manifest, and leaves its packs and tables to garbage collection. A deletion writes
+a delete intent marker and then reads the pins, while pinning writes the pin and then reads the delete intents. If
+the two race, at least one sees the other and fails.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 @dataclass(frozen=True)
 class RemovalContext:
-    """The state of a repository after the removal of a snapshot was announced.
+    """The state of a repository after a delete intent was written, for the checks that may veto the deletion.
 
-    `pins` has the reasons by snapshot id. `deleting_ids` are the snapshots under removal, including this one.
+    `pins` maps snapshot ids to pin reasons. `deleting_ids` are all snapshots being deleted, including this one.
     """
 
     repository: Repository
@@ -46,31 +48,31 @@ class RemovalContext:
 
     @cached_attribute
     def window(self) -> RecoveryWindow:
-        """The snapshots, their damage, and the archives. All checks of one removal share this look."""
+        """The snapshots, their damage, and the archives. Computed once for all checks of one deletion."""
         return compute_window(self.repository)
 
     @property
     def target(self) -> Manifest | None:
-        """The manifest of the snapshot; None if it cannot be read."""
+        """The manifest of the snapshot to delete, or None if it cannot be read."""
         return next((manifest for manifest in self.window.manifests if manifest.snapshot_id == self.snapshot_id), None)
 
     @property
     def remaining(self) -> list[Manifest]:
-        """The manifests of the snapshots that are not under removal, the oldest first."""
+        """The manifests of the snapshots that are not being deleted, oldest first."""
         return [manifest for manifest in self.window.manifests if manifest.snapshot_id not in self.deleting_ids]
 
 
 def remove_snapshot(
     repository: Repository, snapshot_id: str, check: Callable[[RemovalContext], None], *, now_ms: int
 ) -> bool:
-    """Remove a snapshot. Return False if it did not exist. The call can be repeated after a crash.
+    """Delete a snapshot's manifest and drill records. Return False if it did not exist. Safe to retry after a crash.
 
-    The removal is written before `check` looks at the repository. So a process that later changes what `check` has seen
-    also sees the removal.
+    `check` can veto the deletion by raising an error. A delete intent marker is written before `check` runs, so any
+    process that later changes the state that `check` relied on also sees this deletion.
 
     Raises:
         SnapshotPinned: the snapshot is pinned, or is being read.
-        QuiesceError: `check` has raised it. The snapshot stays.
+        QuiesceError: raised by `check`. The snapshot is kept.
     """
     if not is_snapshot_id(snapshot_id):
         raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
@@ -83,31 +85,31 @@ def remove_snapshot(
         for drill in list(repository.objects.list_objects(f"{storage.DRILLS}/{snapshot_id}")):
             repository.objects.delete(drill.name)
     except Exception:
-        with event_log.warn_on_error("the note of a failed removal stays", QuiesceError):
+        with event_log.warn_on_error("could not remove the marker of a failed removal", QuiesceError):
             delete_intents.remove(intent_name)
         raise
-    # This includes the notes of processes that died while they removed this snapshot.
-    for name, _ in delete_intents.list_names(snapshot_id):
-        delete_intents.remove(name)
+    # This also clears the intents of processes that crashed while deleting this snapshot.
+    delete_intents.remove_all(snapshot_id)
     return existed
 
 
 def _delete_manifest(repository: Repository, marker: markers.DeletionMarker) -> None:
+    """Delete a manifest, after writing a tombstone so that the snapshot is not reported as lost."""
     tombstones = markers.open_tombstones(repository.objects)
     tombstone_name = tombstones.add(marker.snapshot_id, marker)
     try:
         repository.objects.delete(storage.format_manifest_name(marker.snapshot_id))
     except RepositoryUnusable:
-        # Otherwise each attempt would leave a tombstone, and the loss of this snapshot would raise no alarm.
-        with event_log.warn_on_error("the tombstone of a failed removal stays", QuiesceError):
+        # Take the tombstone back. Otherwise each attempt would leave one, and a real loss would raise no alarm.
+        with event_log.warn_on_error("could not remove the tombstone of a failed removal", QuiesceError):
             if has_snapshot(repository, marker.snapshot_id):
                 tombstones.remove(tombstone_name)
         raise
-    event_log.debug("a manifest is deleted", repository=repository.location, snapshot=marker.snapshot_id)
+    event_log.debug("deleted a manifest", repository=repository.location, snapshot=marker.snapshot_id)
 
 
 def remove_for_operator(repository: Repository, snapshot_id: str, *, force: bool, now_ms: int) -> bool:
-    """Call `remove_snapshot`. Without `force`, the snapshot must be readable, and another one must replace it."""
+    """Delete a snapshot on request. Unless `force` is set, it must be readable and have an intact replacement."""
     if force:
         return remove_snapshot(repository, snapshot_id, lambda _: None, now_ms=now_ms)
     repository.read_manifest(snapshot_id)
@@ -121,13 +123,17 @@ def _check_removable(
     intent_name: str,
     now_ms: int,
 ) -> bool:
-    """Return whether the snapshot exists. Raise an error if it must stay."""
+    """Raise an error if the snapshot must not be deleted. Otherwise return whether it exists.
+
+    A pin or `check` can veto the deletion. `intent_name` is the caller's delete intent, which must still exist.
+    """
     pins = read_pin_reasons(repository, now_ms)
     if snapshot_id in pins:
         raise reasons.snapshot_pinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
     if not has_snapshot(repository, snapshot_id):
         return False
-    # Read the removals before the manifests. If a removal is already gone, its manifest is gone too, or will stay.
+
+    # Read the intents before the manifests. If an intent is already gone, its manifest is either gone or will be kept.
     deleting_ids = {subject for _, subject in markers.open_delete_intents(repository.objects).list_names()}
     check(RemovalContext(repository, snapshot_id, pins, deleting_ids))
     if not markers.open_delete_intents(repository.objects).exists(intent_name):
@@ -138,18 +144,19 @@ def _check_removable(
     return True
 
 
-# Longer than the difference between clocks. If a reader dies, its pin holds for this long.
+# How long a pin outlives a crashed reader. This must exceed the clock skew between machines.
 READER_PIN_TTL_MS = 3_600_000
+_RENEWALS_PER_TTL = 6
 _UNPIN_WAIT_S = 5.0
 
 
 def pin_snapshot(
     repository: Repository, snapshot_id: str, reason: str, *, owner: str, now_ms: int, until_ms: int | None = None
 ) -> str:
-    """Protect a snapshot from removal, and return the name of the pin. An equal pin without an end is reused.
+    """Protect a snapshot from deletion until `until_ms`, or permanently, and return the pin's object name.
 
-    This writes the pin and then reads the removals. `remove_snapshot` writes its removal and then reads the pins. So at
-    least one of the two sees the other.
+    An existing permanent pin with the same reason and owner is reused. This function writes the pin and then reads
+    the delete intents, while `remove_snapshot` does the reverse, so at least one of the two sees the other.
 
     Raises:
         UnknownSnapshot: no snapshot has this id.
@@ -157,22 +164,19 @@ def pin_snapshot(
     """
     repository.read_manifest(snapshot_id)
     pins = markers.open_pins(repository.objects)
-    new_pin = Pin(snapshot_id, reason, owner, now_ms, until_ms)
     if until_ms is None:
         for name, _ in pins.list_names(snapshot_id):
             with contextlib.suppress(DamagedObject):
-                existing_pin = pins.read(name)
-                if existing_pin is not None and (existing_pin.reason, existing_pin.by, existing_pin.until_ms) == (
-                    reason,
-                    owner,
-                    None,
-                ):
+                pin = pins.read(name)
+                if pin is not None and pin.until_ms is None and pin.reason == reason and pin.by == owner:
                     return name
-    name = pins.add(snapshot_id, new_pin)
+
+    name = pins.add(snapshot_id, Pin(snapshot_id, reason, by=owner, at_ms=now_ms, until_ms=until_ms))
     try:
-        for intent in markers.open_delete_intents(repository.objects).read_all(snapshot_id):
+        intents = markers.open_delete_intents(repository.objects).read_all(snapshot_id)
+        if intents:
             raise reasons.snapshot_being_removed(
-                snapshot_id=snapshot_id, repository=repository.location, by=intent.value.by
+                snapshot_id=snapshot_id, repository=repository.location, by=intents[0].value.by
             )
         if not has_snapshot(repository, snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
@@ -183,11 +187,11 @@ def pin_snapshot(
 
 
 def unpin_snapshot(repository: Repository, snapshot_id: str) -> int:
-    """Remove the pins that users have set on a snapshot, and return their number. Pins of readers stay.
+    """Remove the user pins from a snapshot, and return how many there were. Reader pins are kept.
 
     Raises:
-        UnknownSnapshot: the text is not a snapshot id. `latest` is not accepted, because it may have been another
-            snapshot when the pin was set.
+        UnknownSnapshot: `snapshot_id` is not a valid id. `latest` is not accepted, because it may have referred to a
+            different snapshot when the pin was set.
     """
     if not is_snapshot_id(snapshot_id):
         raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
@@ -200,25 +204,28 @@ def unpin_snapshot(repository: Repository, snapshot_id: str) -> int:
 
 
 def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
-    """Give the copies in `target` the pins that users have set in `source`, and remove those that users have removed.
+    """Mirror the user pins of `source` to the snapshot copies in `target`, adding and removing pins as needed.
 
-    A copy keeps its pins if its original has disappeared, because it may be the last one.
+    If the original snapshot was lost rather than deleted, its copy stays pinned, because it may be the last one.
     """
     owner = f"repository {source.id}"
-    # Read the target first. Then a pin that another process copies at this moment is not taken for a removed one.
+    # Read the target first, so that a pin that another process is copying right now is not mistaken for a removed one.
     copied_pins = [marker for marker in list_active_pins(target, now_ms) if marker.value.by == owner]
     pin_reasons = {
         marker.subject: marker.value.reason
         for marker in list_active_pins(source, now_ms)
         if marker.value.until_ms is None
     }
-    for snapshot_id in pin_reasons.keys() - {marker.subject for marker in copied_pins}:
+
+    already_pinned_ids = {marker.subject for marker in copied_pins}
+    for snapshot_id in pin_reasons.keys() - already_pinned_ids:
         with suppress_errors(UnknownSnapshot, reasons.snapshot_being_removed, DamagedObject):
             pin_snapshot(target, snapshot_id, pin_reasons[snapshot_id], owner=owner, now_ms=now_ms)
+
     for marker in copied_pins:
-        if marker.subject not in pin_reasons and (
-            has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject})
-        ):
+        if marker.subject in pin_reasons:
+            continue
+        if has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject}):
             markers.open_pins(target.objects).remove(marker.name)
 
 
@@ -231,14 +238,14 @@ def _read_pin_expiry_ms(repository: Repository, pin_name: str) -> int | None:
 
 
 def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:
-    """Return the pins that hold now. A pin that cannot be read holds, too."""
+    """Return the pins that have not expired. An unreadable pin is treated as permanent."""
     pins = markers.open_pins(repository.objects)
     active_pins = []
     for name, subject in pins.list_names(snapshot_id):
         try:
             stored_pin = pins.read(name)
         except DamagedObject:
-            stored_pin = Pin(subject, f"its pin {name} cannot be read", "somebody", 0)
+            stored_pin = Pin(subject, f"its pin {name} cannot be read", by="unknown owner", at_ms=0)
         if stored_pin is not None and (stored_pin.until_ms is None or stored_pin.until_ms > now_ms):
             active_pins.append(StoredMarker(name, subject, stored_pin))
     return active_pins
@@ -270,7 +277,7 @@ def pin_while_reading(
     on_pin_failure: Callable[[QuiesceError], None],
     clock: Callable[[], int] = clock_ms,
 ) -> Iterator[None]:
-    """Protect a snapshot from removal while the block reads it. A thread renews the pin.
+    """Protect a snapshot from deletion during the `with` block, using an expiring pin that a thread keeps renewing.
 
     The block also runs if the pin cannot be written, for example because the repository is read-only. `on_pin_failure`
     is then called with the error.
@@ -298,15 +305,16 @@ def pin_while_reading(
 
     def renew_pin() -> None:
         nonlocal name
-        while not stopped.wait(READER_PIN_TTL_MS / 6_000):
-            # If this renewal fails, the old pin still holds for several rounds.
-            with event_log.warn_on_error("a pin is not renewed", QuiesceError, snapshot=snapshot_id):
-                old_name, name = name, write_pin()
+        while not stopped.wait(READER_PIN_TTL_MS / 1_000 / _RENEWALS_PER_TTL):
+            # If this renewal fails, the old pin remains valid for several more attempts.
+            with event_log.warn_on_error("could not renew a pin", QuiesceError, snapshot=snapshot_id):
+                old_name = name
+                name = write_pin()
                 markers.open_pins(repository.objects).remove(old_name)
 
     def remove_pin() -> None:
         # If this fails, the pin expires by itself.
-        with event_log.warn_on_error("a pin is not removed", QuiesceError, snapshot=snapshot_id):
+        with event_log.warn_on_error("could not remove a pin", QuiesceError, snapshot=snapshot_id):
             markers.open_pins(repository.objects).remove(name)
 
     renewer = threading.Thread(target=renew_pin, name="pin", daemon=True)
@@ -317,7 +325,7 @@ def pin_while_reading(
         stopped.set()
         renewer.join(_UNPIN_WAIT_S)
         if is_bucket_address(repository.location):
-            # During an outage, the request is repeated for minutes. That must delay neither the result nor Ctrl-C.
+            # During an outage the request is retried for minutes, which must not delay the result or Ctrl-C.
             remover = threading.Thread(target=remove_pin, name="unpin", daemon=True)
             remover.start()
             remover.join(_UNPIN_WAIT_S)
@@ -328,20 +336,26 @@ def pin_while_reading(
 def build_min_redundancy_check(
     repository: Repository, min_snapshots: int = 1, is_same_cluster: Callable[[Manifest], bool] | None = None
 ) -> Callable[[RemovalContext], None]:
-    """Return a check that raises LastSnapshot if fewer than `min_snapshots` snapshots could replace the removed one.
+    """Return a check for `remove_snapshot` that raises LastSnapshot unless `min_snapshots` replacements remain.
 
-    A replacement is undamaged, has all its databases, and is of the same cluster. If a policy made the removed
-    snapshot, only snapshots of that policy count. A damaged snapshot is protected too, because it may be repaired.
-    `is_same_cluster` says which snapshots count as those of the same cluster, if some were handed over.
+    A replacement is an intact snapshot of the same cluster that contains all databases of the deleted snapshot.
+    If a policy took the deleted snapshot, the replacement must come from that policy too. Even a damaged snapshot
+    is protected, because it may be repairable. `is_same_cluster` overrides the comparison of cluster ids, for
+    snapshots that were handed over from another cluster.
     """
 
     def is_still_readable(manifest: Manifest) -> bool:
-        # The manifest may come from the cache, which does not notice bit rot.
+        # Reread the manifest, because a cached copy would hide bit rot.
         try:
             repository.read_manifest(manifest.snapshot_id)
         except (DamagedObject, UnknownSnapshot):
             return False
         return True
+
+    def can_replace(manifest: Manifest, target: Manifest) -> bool:
+        same_cluster = is_same_cluster(manifest) if is_same_cluster else manifest.cluster_id == target.cluster_id
+        policy_matches = not target.policy or manifest.policy == target.policy
+        return same_cluster and policy_matches and manifest.contains_databases_of(target)
 
     def check_redundancy(context: RemovalContext) -> None:
         target = context.target
@@ -350,11 +364,9 @@ def build_min_redundancy_check(
         replacements = [
             manifest
             for manifest in reversed(context.remaining)
-            if (is_same_cluster(manifest) if is_same_cluster else manifest.cluster_id == target.cluster_id)
-            and target.policy in ("", manifest.policy)
-            and manifest.contains_databases_of(target)
-            and manifest.snapshot_id not in context.window.damaged_ids
+            if can_replace(manifest, target) and manifest.snapshot_id not in context.window.damaged_ids
         ]
+        # Stop rereading manifests as soon as there are enough.
         intact_count = len(list(islice(filter(is_still_readable, replacements), min_snapshots)))
         if intact_count < min_snapshots:
             owner = f"policy {target.policy}" if target.policy else f"cluster {target.cluster_id}"

@@ -1,8 +1,11 @@
-"""A repository: stored snapshots, which can be used without a cluster.
+"""Opens repositories, and lists, reads and publishes their snapshots. None of this needs a running cluster.
 
-A manifest is published last, if all objects that it names exist and will stay. A writer first writes its claim and then
-reads the sweeps. A collector first writes its sweep and then reads the claims and manifests. So at least one of the two
-sees the other, even if one of them stands still for any time in between.
+A snapshot consists of packs, tables, and a manifest that references them. It becomes visible when the manifest is
+published, which happens last, and only if all referenced objects exist and are not about to be garbage collected.
+
+To guarantee that, a writer stores a claim marker and then reads the sweep markers, while a garbage collector stores
+a sweep marker and then reads the claims and manifests. At least one of the two sees the other, no matter how long
+either is suspended in between.
 """
 
 from __future__ import annotations
@@ -71,18 +74,18 @@ from quiesce_core.snapshot.pages import PageTable, decode_table, encode_table
 if TYPE_CHECKING:
     from quiesce_core.repository.keys.encrypted import EncryptedStore
 
-# Manifests are read in parallel, because a request to a bucket takes some 20 ms.
+# How many manifests are read in parallel, because each request to a bucket takes about 20 ms.
 READ_AHEAD = 8
-# Manifests by the entry of their object in a listing, which includes its version. None: the object is no snapshot.
+# Keyed by the listing entry, which includes the object's version. None means that the object is not a snapshot.
 _ManifestCache = dict[ObjectInfo, Manifest | None]
-# By repository. Otherwise a daemon would download and decode all manifests again for each backup and each check.
+# One cache per repository, so that a daemon does not download and decode all manifests for every backup and check.
 _MANIFEST_CACHES: dict[tuple[str, Protection], _ManifestCache] = {}
-# The length of a nonce. With a nonce, an object with the same content gets another name.
+# A nonce of this length is added to a content-addressed object that needs a different name.
 NONCE_BYTES = 16
 
 
 class ObjectLockSettings(NamedTuple):
-    """The locks of a repository: the bucket, and for how many days after a snapshot its objects are locked."""
+    """The object lock settings of a repository: its bucket, and for how many days new snapshots are locked."""
 
     bucket: Bucket
     days: int
@@ -90,7 +93,7 @@ class ObjectLockSettings(NamedTuple):
 
     def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
-        # Imported here, because the library takes time to load.
+        # Imported lazily, because the S3 library is slow to load.
         from quiesce_core.repository.storage.versions import BucketVersions
 
         BucketVersions(self.bucket, self.retry_limit).lock(stored_names, until_ms, on_locked)
@@ -107,77 +110,83 @@ def open_repository(
     on_progress: Callable[[], None] = lambda: None,
     wrap_store: Callable[[ObjectStore], ObjectStore] = lambda store: store,
 ) -> Repository:
-    """Open a repository. With `create`, a repository is created if the place is empty.
+    """Open a repository: read its format file, verify its protection, and unlock it if it is encrypted.
 
-    Every reader and writer opens repositories here, so the rules of protection.py apply to all of them.
+    All readers and writers open repositories through this function, so the rules in protection.py apply to them
+    all. If the format file is lost but `key` is a recovery kit, the kit's copy of the settings is used.
 
     Args:
-        address: an address as users write it, see `quiesce_core.base.paths`; or a Path, which is not parsed.
-        create: create a plain repository with the expected locks if there is none, and no encryption is required.
-        expected: the protection that the repository must have.
-        key: a key of the repository, or a key file or recovery kit. The default is the file in QUIESCE_KEY_FILE.
+        address: a path or URL (see `quiesce_core.base.paths`). A Path object is used without parsing.
+        create: if no repository exists and no encryption is required, create one with the expected lock period.
+        expected: the id, encryption and lock period that the repository must have.
+        key: a key, a key file or a recovery kit. Defaults to the file specified by QUIESCE_KEY_FILE.
         has_waiting_clients: see `DirectoryStore`.
-        retry_limit: how long each request to a bucket is repeated.
-        on_progress: called after each operation of the storage, in the thread that has made it.
-        wrap_store: returns the storage to use, given the real one. Tests and benchmarks observe requests with it.
+        retry_limit: how long a failing request to a bucket is retried.
+        on_progress: called after each storage operation, in the thread that performed it.
+        wrap_store: wraps the underlying store. Tests and benchmarks use it to observe requests.
 
     Raises:
         RepositoryKeyRequired: the repository is encrypted, and the key is missing or wrong.
-        RepositoryNotEncrypted: a key is configured, and the repository is plain.
-        RepositoryChanged: it does not have the expected protection.
-        UnsupportedAddress: the address names neither a directory nor a place in a bucket.
+        RepositoryNotEncrypted: a key is configured, but the repository is not encrypted.
+        RepositoryChanged: the repository does not have the expected protection.
+        UnsupportedAddress: the address is neither a directory nor a bucket URL.
         RepositoryMissing: there is no repository.
         RepositoryUnusable: its format is unknown, or the storage cannot be read.
         RepositoryFull: there is not enough free space to create one.
-        DamagedObject: the format file of the repository was changed.
+        DamagedObject: the format file is corrupt.
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
     objects = TrackedStore(wrap_store(open_store(location, has_waiting_clients, retry_limit)), on_progress)
+    key_file = _load_key_file(key)
 
-    def read_key_file() -> KeyFile:
-        return key if isinstance(key, KeyFile) else KeyFile((key,)) if key else read_configured_key_file()
-
-    key_file = read_key_file()
-    has_format_file = True
+    format_from_kit = None
     try:
         protection, compression = parse_format_file(objects, objects.get(storage.FORMAT))
     except (FileNotFoundError, DamagedObject) as error:
-        if (lost_file := _read_format_from_kit(objects, location, key_file)) is not None:
-            (protection, compression), has_format_file = lost_file, False
+        format_from_kit = _read_format_from_kit(objects, location, key_file)
+        if format_from_kit is not None:
+            protection, compression = format_from_kit
         elif isinstance(error, DamagedObject):
             raise
         else:
             protection, compression = _create_missing_repository(objects, location, expected, key_file, create=create)
-    locking = (
-        ObjectLockSettings(location, protection.lock_days, retry_limit)
-        if protection.lock_days and supports_versions(location)
-        else None
-    )
-    pinned = key_file.kit.list_protections(location) if key_file.kit else []
-    # Other storage locks nothing, even if its objects were copied from a locked bucket.
+
+    locking = None
+    if protection.lock_days and supports_versions(location):
+        locking = ObjectLockSettings(location, protection.lock_days, retry_limit)
+    # Storage without object lock protects nothing, even if the format file was copied from a locked bucket.
     effective_protection = protection if locking else protection._replace(lock_days=0)
+    # The format file is not signed, so a recovery kit pins the settings that are accepted at this address.
+    pinned = key_file.kit.list_protections(location) if key_file.kit else []
     check_protection(location, effective_protection, expected, allow_plain=protection in pinned)
     if pinned and protection not in pinned:
         detail = (
-            f"the recovery kit says that it is {pinned[0]}, but it is {protection}. Find out who changed it. If the "
+            f"the recovery kit expects it to be {pinned[0]}, but it is {protection}. Find out who changed it. If the "
             "change is intended, write the kit again with --repository: see `quiesce repository kit write --help`"
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
-    if protection.encrypted:
-        # Imported here, because the library takes time to load, and a worker should start quickly.
-        from quiesce_core.repository.keys.encrypted import EncryptedStore
-        from quiesce_core.repository.keys.keys import unlock_keyring
+    if not protection.encrypted:
+        return Repository(objects, protection.id, locking=locking, compression=compression)
 
-        keyring = unlock_keyring(objects, protection.id, key_file)
-        if not has_format_file:
-            keyring = dataclasses.replace(keyring, read_only=True)
-        encrypted = EncryptedStore(objects, keyring, lambda: unlock_keyring(objects, protection.id, read_key_file()))
-        return Repository(objects, protection.id, encrypted, locking, compression)
-    return Repository(objects, protection.id, locking=locking, compression=compression)
+    # Imported lazily, because the cryptography library is slow to load and workers should start quickly.
+    from quiesce_core.repository.keys.encrypted import EncryptedStore
+    from quiesce_core.repository.keys.keys import unlock_keyring
+
+    keyring = unlock_keyring(objects, protection.id, key_file)
+    if format_from_kit is not None:
+        keyring = dataclasses.replace(keyring, read_only=True)
+    encrypted = EncryptedStore(objects, keyring, lambda: unlock_keyring(objects, protection.id, _load_key_file(key)))
+    return Repository(objects, protection.id, encrypted, locking, compression)
+
+
+def _load_key_file(key: str | KeyFile) -> KeyFile:
+    if isinstance(key, KeyFile):
+        return key
+    return KeyFile((key,)) if key else read_configured_key_file()
 
 
 def _read_format_from_kit(objects: ObjectStore, location: Path | Bucket, key_file: KeyFile) -> FormatFile | None:
-    """Return what the lost format file of a repository said, if the key file is a kit that has this repository."""
+    """Return the kit's copy of a lost format file, or None unless `key_file` is a kit that lists this repository."""
     if key_file.kit is None:
         return None
     from quiesce_core.repository.keys.keys import identify_repository
@@ -189,23 +198,29 @@ def _read_format_from_kit(objects: ObjectStore, location: Path | Bucket, key_fil
 def _create_missing_repository(
     objects: ObjectStore, location: Path | Bucket, expected: Protection, key_file: KeyFile, *, create: bool
 ) -> FormatFile:
-    """Create a plain repository at an address without a format file, if that is allowed. Otherwise raise the reason."""
+    """Handle a missing format file: create an unencrypted repository if that is allowed, or raise an error.
+
+    Nothing is created if the address contains snapshots, or if the caller expects an existing repository's id.
+    """
     has_snapshots = any(storage.parse_manifest_name(info.name) for info in objects.list_objects(storage.SNAPSHOTS))
     # Another process may have created the repository in the meantime.
     with contextlib.suppress(FileNotFoundError):
         return parse_format_file(objects, objects.get(storage.FORMAT))
+
     if has_snapshots:
         detail = (
-            f"it has snapshots, but `{storage.FORMAT}` is missing. Check whether the bucket has a rule that deletes "
-            f"old objects. To read it, set {KEY_FILE_VARIABLE} to its recovery kit. Then "
-            f"`{format_repair_command(objects.location)}` puts the file back"
+            f"it contains snapshots, but `{storage.FORMAT}` is missing. Check whether the bucket has a lifecycle rule "
+            f"that deletes old objects. To read the repository, set {KEY_FILE_VARIABLE} to its recovery kit. Then run "
+            f"`{format_repair_command(objects.location)}` to recreate the file"
         )
         if key_file.kit or (key_file.problem and os.environ.get(KEY_FILE_VARIABLE)):
-            detail += f". {key_file.problem or 'The given kit does not have this repository'}"
+            key_problem = key_file.problem or "The specified kit does not list this repository"
+            detail += f". {key_problem}"
         raise RepositoryUnusable(repository=objects.location, detail=detail)
     if not create or expected.id:
-        # If a mount is missing, a backup would create an empty repository on the wrong disk.
+        # Otherwise a missing mount would make a backup create an empty repository on the wrong disk.
         raise build_missing_repository_error(location, expected) from None
+
     check_creatable(location, expected)
     if expected.lock_days:
         check_lockable(location)
@@ -214,7 +229,7 @@ def _create_missing_repository(
 
 
 class Repository:
-    """An open repository. Several threads may use it at the same time."""
+    """An open repository. Instances are thread-safe."""
 
     def __init__(
         self,
@@ -230,12 +245,12 @@ class Repository:
         self.locking = locking
         self.compression = compression
         self.protection = Protection(repository_id, encrypted is not None, locking.days if locking else 0)
-        # False for a snapshot file: no process removes its snapshot.
+        # False for a snapshot file, whose snapshot cannot be deleted.
         self.needs_pins = True
 
     @property
     def location(self) -> str:
-        """The location of the repository, as messages show it to users."""
+        """The repository location, for display in messages."""
         return self.objects.location
 
     def wrap_store(self, wrap: Callable[[ObjectStore], ObjectStore]) -> Repository:
@@ -250,10 +265,10 @@ class Repository:
         return wrapped
 
     def list_snapshots(self, on_damage: Callable[[DamagedObject], None] | None = None) -> list[Manifest]:
-        """Return the manifests of all snapshots, the oldest first.
+        """Return the manifests of all snapshots, oldest first.
 
         Raises:
-            DamagedObject: a manifest is damaged. If `on_damage` is given, it gets the error, and the list continues.
+            DamagedObject: a manifest is damaged. With `on_damage`, the error is passed to it and the manifest skipped.
         """
         manifests = list(self.iter_manifests_newest_first(on_damage))
         return sorted(manifests, key=lambda m: (m.started_ms, m.log_position.term, m.log_position.index, m.snapshot_id))
@@ -266,7 +281,10 @@ class Repository:
     def iter_manifests_newest_first(
         self, on_damage: Callable[[DamagedObject], None] | None = None
     ) -> Iterator[Manifest]:
-        """Yield the manifests by descending snapshot id: ids begin with the time. They are read as they are needed.
+        """Yield the manifests newest first, by snapshot id (ids start with a timestamp).
+
+        Manifests are read lazily in small batches, in parallel for a bucket. They are cached for the whole process
+        by object version, so each is normally downloaded only once.
 
         Raises:
             DamagedObject: as in `list_snapshots`.
@@ -275,6 +293,7 @@ class Repository:
             info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.parse_manifest_name(info.name)
         ]
         infos.sort(key=lambda info: info.name, reverse=True)
+
         cache = self._get_manifest_cache()
         for outdated in set(cache).difference(infos):
             cache.pop(outdated, None)
@@ -288,9 +307,10 @@ class Repository:
             futures = [pool.submit(info) for info in batch]
             return (pool.wait_for_result(future, self.location) for future in futures)
 
+        # A backup usually needs only the newest manifest, so the first batch contains nothing else.
+        batches = [infos[:1]]
+        batches += [infos[start : start + READ_AHEAD] for start in range(1, len(infos), READ_AHEAD)]
         with contextlib.closing(pool):
-            # A backup usually needs only the newest manifest, so that one is read alone.
-            batches = [infos[:1], *(infos[start : start + READ_AHEAD] for start in range(1, len(infos), READ_AHEAD))]
             for batch in batches:
                 for info, result in zip(batch, read_batch(batch), strict=True):
                     if isinstance(result, DamagedObject):
@@ -300,19 +320,20 @@ class Repository:
                         continue
                     if result is not None and info not in cache:
                         _share_packs(result, shared_packs, cache)
+                    # Without a version we could not detect a change to the object, so it is not cached.
                     manifest = cache.setdefault(info, result) if info.version else result
                     if manifest is not None:
                         yield manifest
 
     def evict_manifests(self, is_selected: Callable[[str], bool]) -> None:
-        """Let the next listing read the manifests with these object names again. Bit rot changes no version."""
+        """Evict manifests from the cache by object name. Only a reread detects bit rot, as the version is unchanged."""
         cache = self._get_manifest_cache()
         for info in list(cache):
             if is_selected(info.name):
                 cache.pop(info, None)
 
     def _get_manifest_cache(self) -> _ManifestCache:
-        """Return the cache of this repository. Other threads change it at any time, so iterate only over a copy."""
+        """Return this repository's cache. Other threads may modify it at any time, so iterate only over a copy."""
         return _MANIFEST_CACHES.setdefault((self.location, self.protection), {})
 
     def _read_listed_manifest(self, info: ObjectInfo) -> Manifest | DamagedObject | None:
@@ -331,16 +352,16 @@ class Repository:
 
         Raises:
             UnknownSnapshot: no snapshot has this id.
-            DamagedObject: the manifest was changed, or belongs to another snapshot.
+            DamagedObject: the manifest is corrupt, or belongs to another snapshot.
         """
         return self.read_manifest_bytes(snapshot_id)[0]
 
     def read_manifest_bytes(self, snapshot_id: str) -> tuple[Manifest, bytes]:
-        """Return the manifest of a snapshot, and its bytes in the repository.
+        """Return a snapshot's manifest, both decoded and as the original bytes.
 
         Raises:
-            UnknownSnapshot: no snapshot has this id.
-            DamagedObject: the manifest was changed, or belongs to another snapshot.
+            UnknownSnapshot: no snapshot has this id, or it was withdrawn before it could be published.
+            DamagedObject: the manifest is corrupt, or belongs to another snapshot.
         """
         if not is_snapshot_id(snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self.location)
@@ -360,23 +381,23 @@ class Repository:
         return self.adapt_manifest(manifest), data
 
     def adapt_manifest(self, manifest: Manifest) -> Manifest:
-        """Return a manifest as it is valid in this repository: a plain one has no user table.
+        """Drop the user table from a manifest if this repository is not encrypted.
 
-        Anyone who can write to a plain repository can forge its manifests. That must not create users in a restore, or
-        make a repair fetch the user table from an encrypted copy.
+        Anyone who can write to an unencrypted repository can forge its manifests. A forged manifest must not create
+        users in a restore, or make a repair fetch the user table from an encrypted copy.
         """
         return manifest if self.encrypted else replace(manifest, user_table=None)
 
     def publish_manifest(self, manifest: Manifest, on_locked: Callable[[], None] = lambda: None) -> None:
-        """Publish a snapshot atomically. The repository must already contain all objects that the manifest names.
+        """Publish a snapshot atomically. All objects that the manifest references must already be stored.
 
-        It is no error to publish the same manifest twice, because the answer to the first call may have been lost.
-        `on_locked` is called after the lock of each object. All locks take several minutes for a terabyte.
+        Publishing is idempotent, so the caller can retry after a lost response. `on_locked` is called after each
+        object is locked, because locking a terabyte takes several minutes.
 
         Raises:
             SnapshotExists: another snapshot has this id.
-            LeaseLost: another coordinator has taken the job over, and has withdrawn the snapshot.
-            SnapshotObjectGone: an object that the manifest names is missing, or about to be removed.
+            LeaseLost: another coordinator took over the job and withdrew the snapshot.
+            SnapshotObjectGone: a referenced object is missing, or about to be deleted.
             RepositoryFull: there is not enough free space.
             RepositoryUnusable: the manifest could not be written.
         """
@@ -385,25 +406,26 @@ class Repository:
     def withdraw_snapshot(self, snapshot_id: str, reason: str) -> bool:
         """Ensure that this snapshot can never be published. Return False if it is already published.
 
+        This writes a withdrawal under the manifest's name, which only one of the two can occupy.
+
         Raises:
             RepositoryFull: there is not enough free space.
             RepositoryUnusable: the withdrawal could not be written.
         """
         name = storage.format_manifest_name(snapshot_id)
-        if self.objects.put_if_absent(name, encode_withdrawal(snapshot_id, reason)) or is_withdrawal(
-            self.objects.get(name)
-        ):
+        was_written = self.objects.put_if_absent(name, encode_withdrawal(snapshot_id, reason))
+        if was_written or is_withdrawal(self.objects.get(name)):
             return True
         # The process that published the snapshot may have died before it locked the manifest.
         self.lock_manifest(snapshot_id)
         return False
 
     def lock_manifest(self, snapshot_id: str) -> None:
-        """Lock a published manifest, if the repository has locks."""
+        """Lock a published manifest, if the repository uses object lock."""
         self.lock_object(storage.format_manifest_name(snapshot_id))
 
     def lock_object(self, name: str) -> None:
-        """Lock an object from now on, if the repository has locks. Raises RepositoryUnusable if that fails."""
+        """Lock an object for the repository's lock period, if any. Raises RepositoryUnusable if that fails."""
         if self.locking is not None:
             self.locking.lock([self.objects.to_stored_name(name)], compute_lock_end_ms(clock_ms(), self.locking.days))
 
@@ -411,7 +433,7 @@ class Repository:
         """Return the page table of a snapshot.
 
         Raises:
-            DamagedObject: the page table is missing or was changed.
+            DamagedObject: the page table is missing or corrupt.
         """
         name = storage.format_table_name(manifest.table.digest)
         data = self.get_verified(name, manifest.table.digest, manifest.table.size)
@@ -421,15 +443,17 @@ class Repository:
             raise self.build_damage_error(name, error) from error
 
     def put_table(self, table: PageTable, excluded_names: Collection[str] = ()) -> tuple[str, int]:
-        """Store a page table, and return its digest and length. It never gets one of `excluded_names`.
+        """Store a page table, and return its digest and size. A nonce is added if needed to avoid `excluded_names`.
 
         Raises:
             RepositoryFull: there is not enough free space.
             RepositoryUnusable: the page table could not be written.
         """
         data = encode_table(table)
-        while storage.format_table_name(name_digest := compute_digest(data).hex()) in excluded_names:
+        name_digest = compute_digest(data).hex()
+        while storage.format_table_name(name_digest) in excluded_names:
             data = encode_table(table, os.urandom(NONCE_BYTES))
+            name_digest = compute_digest(data).hex()
         self.put_content_addressed(storage.format_table_name(name_digest), data)
         return name_digest, len(data)
 
@@ -441,7 +465,7 @@ class Repository:
         """Store an object whose name is the digest of its content. Return False if it exists and is undamaged."""
         if self.objects.put_if_absent(name, data):
             return True
-        # Compare the contents. A damaged or archived copy must not become part of another snapshot.
+        # Verify the existing object, because a damaged or archived copy must not become part of another snapshot.
         with contextlib.suppress(DamagedObject, FileNotFoundError):
             if self.objects.get(name, len(data)) == data:
                 return False
@@ -449,7 +473,7 @@ class Repository:
         return True
 
     def replace_content_addressed(self, name: str, data: bytes) -> None:
-        """Replace a damaged or missing object that snapshots need. Lock it like a new one.
+        """Replace a damaged or missing object that snapshots need, and lock it like a new object.
 
         Raises:
             RepositoryFull, RepositoryUnusable: the object could not be written.
@@ -458,10 +482,10 @@ class Repository:
         self.lock_object(name)
 
     def get_verified(self, name: str, expected_digest: str, size: int) -> bytes:
-        """Return a whole object whose digest is known.
+        """Read an entire object, and verify its size and digest.
 
         Raises:
-            DamagedObject: the object is missing or was changed.
+            DamagedObject: the object is missing or corrupt.
         """
         try:
             data = self.objects.get(name, size)
@@ -470,22 +494,24 @@ class Repository:
         if len(data) != size:
             raise self.build_damage_error(name, f"it is {len(data)} bytes long, not {size}")
         if compute_digest(data).hex() != expected_digest:
-            raise self.build_damage_error(name, "its bytes do not fit its digest")
+            raise self.build_damage_error(name, "its content does not match its digest")
         return data
 
     def list_packs(self) -> dict[str, ObjectInfo]:
-        """Return all packs in the repository by their digests."""
-        digests_and_infos = (
-            (storage.parse_pack_name(info.name), info) for info in self.objects.list_objects(storage.PACKS)
-        )
-        return {pack: info for pack, info in digests_and_infos if pack is not None}
+        """Return all packs in the repository by digest."""
+        packs = {}
+        for info in self.objects.list_objects(storage.PACKS):
+            digest = storage.parse_pack_name(info.name)
+            if digest is not None:
+                packs[digest] = info
+        return packs
 
     def list_archived_objects(self) -> set[str]:
-        """Return the names of the packs and page tables in an archive class. Thawed ones count, too."""
+        """Return the names of the packs and page tables in an archive storage class, even if they are thawed."""
         return self.objects.list_archived_objects(storage.PACKS) | self.objects.list_archived_objects(storage.TABLES)
 
     def list_pack_sizes(self) -> dict[str, int]:
-        """Return the lengths in bytes of all packs in the repository, by their digests."""
+        """Return the size in bytes of each pack in the repository, by digest."""
         return {pack: info.size for pack, info in self.list_packs().items()}
 
     def read_pack_index(self, pack: str, size: int) -> list[PackEntry]:
@@ -495,6 +521,7 @@ class Repository:
             DamagedObject: the index is damaged, or the pack is missing.
         """
         name = storage.format_pack_name(pack)
+        # Until it has the whole index, the parser returns how many bytes it needs from the end of the pack.
         index: list[PackEntry] | int = 0
         try:
             while isinstance(index, int):
@@ -506,7 +533,7 @@ class Repository:
         return index
 
     def reload_rotated_keys(self) -> None:
-        """Read the keys again if they were rotated. A process that keeps a repository open for long needs this.
+        """Reload the keys if they were rotated. Processes that keep a repository open for a long time must call this.
 
         Raises:
             RepositoryKeyRequired: the key of this process no longer opens the repository.
@@ -515,21 +542,21 @@ class Repository:
             self.encrypted.reload_rotated_keys()
 
     def record_key_use(self, now_ms: int) -> None:
-        """Record that the key of this process has opened snapshots, if the repository is encrypted."""
+        """Record that this process's key decrypted a snapshot successfully, if the repository is encrypted."""
         if self.encrypted and not self.encrypted.keyring.read_only:
             from quiesce_core.repository.keys.keys import record_key_test
 
             record_key_test(self.encrypted.inner, self.encrypted.keyring.slot, now_ms)
 
     def build_damage_error(self, name: str, detail: object) -> DamagedObject:
-        """Return the error for an object of this repository."""
+        """Return a DamagedObject error that identifies the object by its name in the storage."""
         return DamagedObject(object=self.objects.to_stored_name(name), repository=self.location, detail=detail)
 
 
 def _share_packs(manifest: Manifest, shared_packs: dict[PackSummary, PackSummary], cache: _ManifestCache) -> None:
-    """Replace the packs in a new manifest by the equal objects of other manifests, which `shared_packs` collects.
+    """Intern a manifest's pack summaries in `shared_packs`, which is seeded from `cache` on first use.
 
-    Snapshots share most of their packs. With separate objects, 720 snapshots of a terabyte would take 4 GB.
+    Snapshots share most of their packs. Without interning, 720 snapshots of a terabyte would take 4 GB of memory.
     """
     if not shared_packs:
         cached = [other for other in list(cache.values()) if other is not None]
@@ -547,7 +574,7 @@ def _collect_packs(manifests: Iterable[SnapshotContent]) -> set[PackSummary]:
 def list_objects_of_snapshots(
     manifests: Collection[SnapshotContent],
 ) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
-    """Return the union of `list_snapshot_objects` for many snapshots, much faster than a call for each of them."""
+    """Return the union of `list_snapshot_objects` for many snapshots, much faster than calling it for each one."""
     objects: dict[str, TableSummary | UserTableSummary | PackSummary] = {}
     for manifest in manifests:
         objects.update(list_snapshot_tables(manifest))
@@ -557,7 +584,7 @@ def list_objects_of_snapshots(
 
 
 def list_snapshot_objects(manifest: SnapshotContent) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
-    """Return all objects that a snapshot needs, without its manifest, by their names."""
+    """Return the tables and packs that a snapshot needs, by object name."""
     return {
         **list_snapshot_tables(manifest),
         **{storage.format_pack_name(pack.digest): pack for pack in manifest.packs},
@@ -565,7 +592,7 @@ def list_snapshot_objects(manifest: SnapshotContent) -> dict[str, TableSummary |
 
 
 def list_snapshot_tables(manifest: SnapshotContent) -> dict[str, TableSummary | UserTableSummary]:
-    """Return the page table of a snapshot, and its user table if it has one, by the names of their objects."""
+    """Return a snapshot's page table, and its user table if it has one, by object name."""
     tables: dict[str, TableSummary | UserTableSummary] = {
         storage.format_table_name(manifest.table.digest): manifest.table
     }
@@ -577,54 +604,60 @@ def list_snapshot_tables(manifest: SnapshotContent) -> dict[str, TableSummary | 
 def publish_snapshot(
     repository: Repository, manifest: Manifest, now_ms: int, on_locked: Callable[[], None] = lambda: None
 ) -> None:
-    """Publish a snapshot atomically. `Repository.publish_manifest` describes the errors."""
+    """Make a snapshot visible by writing its manifest. See `Repository.publish_manifest` for the errors.
+
+    A claim marker first protects the snapshot's objects from garbage collection. The manifest is written only after
+    checking that all of them are still usable, and after locking them if the repository uses object lock.
+    """
     objects = repository.objects
+    snapshot_id = manifest.snapshot_id
     object_names = list(list_snapshot_objects(manifest))
-    name = storage.format_manifest_name(manifest.snapshot_id)
+    name = storage.format_manifest_name(snapshot_id)
     data = encode_manifest(manifest)
-    # The beginning of this file explains the claim.
+
+    def build_gone_error(object_name: str) -> Exception:
+        return reasons.snapshot_object_gone(snapshot_id=snapshot_id, object=object_name, repository=repository.location)
+
     claims = markers.open_claims(objects)
-    writers = markers.open_writers(objects)
-    claim_name = claims.add(
-        manifest.snapshot_id, markers.Claim(manifest.snapshot_id, markers.describe_process(), now_ms, object_names)
-    )
+    claim_name = claims.add(snapshot_id, markers.Claim(snapshot_id, markers.describe_process(), now_ms, object_names))
     try:
         unusable_name = find_unusable_object(repository, manifest)
-        if unusable_name is None:
-            if repository.locking is not None:
-                _lock_snapshot_objects(repository, repository.locking, manifest, now_ms, on_locked)
-            if not objects.put_if_absent(name, data) and (existing_data := objects.get(name)) != data:
-                if is_withdrawal(existing_data):
-                    raise LeaseLost(epoch=manifest.log_position.epoch)
-                raise reasons.snapshot_exists(snapshot_id=manifest.snapshot_id, repository=repository.location)
-            if (
-                claims.read(claim_name) is None
-                and (unusable_name := find_unusable_object(repository, manifest)) is not None
-            ):
-                # This process stood still for so long that its claim was removed as abandoned. It published too late.
-                objects.delete(name)
         if unusable_name is not None:
-            raise reasons.snapshot_object_gone(
-                snapshot_id=manifest.snapshot_id, object=unusable_name, repository=repository.location
-            )
-        repository.lock_manifest(manifest.snapshot_id)
+            raise build_gone_error(unusable_name)
+        if repository.locking is not None:
+            _lock_snapshot_objects(repository, repository.locking, manifest, now_ms, on_locked)
+
+        # An identical manifest is not a conflict: it means that this call is a retry.
+        stored_data = data if objects.put_if_absent(name, data) else objects.get(name)
+        if stored_data != data:
+            if is_withdrawal(stored_data):
+                raise LeaseLost(epoch=manifest.log_position.epoch)
+            raise reasons.snapshot_exists(snapshot_id=snapshot_id, repository=repository.location)
+
+        if claims.read(claim_name) is None:
+            # This process was suspended for so long that its claim was removed as abandoned, so check again.
+            unusable_name = find_unusable_object(repository, manifest)
+            if unusable_name is not None:
+                objects.delete(name)
+                raise build_gone_error(unusable_name)
+        repository.lock_manifest(snapshot_id)
     finally:
         claims.remove(claim_name)
-    writers.remove_all(manifest.snapshot_id)
+    markers.open_writers(objects).remove_all(snapshot_id)
 
 
 def find_unusable_object(repository: Repository, manifest: SnapshotContent) -> str | None:
-    """Return an object of a snapshot that is missing, damaged or about to be removed; None if all objects stay."""
+    """Return the name of one of a snapshot's objects that is missing, damaged or about to be deleted, or None."""
     # Read the sweeps first. If a sweep is already gone, the objects that it removed are found missing below.
     unusable_names = markers.find_unusable_objects(repository.objects)
     return min(ObjectListing(repository, unusable_names).find_missing(manifest), default=None)
 
 
 class ObjectListing:
-    """The packs and tables that a repository has now. This is the cheapest depth of a check: see `Depth.LISTING`.
+    """A listing of the packs and tables in a repository, for the cheapest kind of check (see `Depth.LISTING`).
 
-    Create it after reading the manifests. Otherwise the objects of a snapshot that is published meanwhile would seem
-    to be missing. `unusable_names` count as missing; the default is the objects with a damage note.
+    Create it after reading the manifests, or the objects of a snapshot published in between would appear to be
+    missing. `unusable_names` are treated as missing, and default to the objects that are marked as damaged.
     """
 
     def __init__(self, repository: Repository, unusable_names: Collection[str] | None = None) -> None:
@@ -635,7 +668,7 @@ class ObjectListing:
         self._intact_packs: set[PackSummary] = set()
 
     def find_missing(self, snapshot: SnapshotContent) -> set[str]:
-        """Return the objects of a snapshot that are missing, are unusable, or have a wrong length."""
+        """Return the objects of a snapshot that are missing, are unusable, or have the wrong size."""
         tables = list_snapshot_tables(snapshot)
         missing_names = {name for name, table in tables.items() if not self._has_object(name, table.size)}
         for pack in filterfalse(self._intact_packs.__contains__, snapshot.packs):
@@ -650,18 +683,19 @@ class ObjectListing:
         return self.sizes.get(name) == size and name not in self.unusable_names
 
     def is_intact(self, snapshot: SnapshotContent) -> bool:
-        """Return whether no object of a snapshot is missing."""
+        """Return whether all objects of a snapshot are present and usable."""
         return not self.find_missing(snapshot)
 
 
 def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:
-    """Return until when the objects of a snapshot are locked: for `days`, and up to a quarter longer.
+    """Return when a snapshot's object locks expire: after `days`, rounded up to a multiple of a quarter of `days`.
 
-    The result is a multiple of this quarter. So the locks of successive snapshots mostly end at the same time, and only
-    the first of them has to extend the lock of an object that they share.
+    Rounding gives successive snapshots the same expiry, so that only the first of them has to extend the locks on
+    the objects that they share. With 28 days, for example, those locks are renewed weekly.
     """
-    quarter = days * DAY_MS // 4
-    return -(-(snapshot_ms + days * DAY_MS) // quarter) * quarter
+    quarter_ms = days * DAY_MS // 4
+    earliest_end_ms = snapshot_ms + days * DAY_MS
+    return -(-earliest_end_ms // quarter_ms) * quarter_ms
 
 
 def _lock_snapshot_objects(
@@ -673,9 +707,8 @@ def _lock_snapshot_objects(
         RepositoryUnusable: an object could not be locked.
     """
     until_ms = compute_lock_end_ms(max(now_ms, manifest.ended_ms), locking.days)
-    names = {*list_snapshot_objects(manifest), *list_format_and_key_objects(repository)} - _find_packs_locked_by_base(
-        repository, locking, manifest, until_ms
-    )
+    names = {*list_snapshot_objects(manifest), *list_format_and_key_objects(repository)}
+    names -= _find_packs_locked_by_base(repository, locking, manifest, until_ms)
     locking.lock(map(repository.objects.to_stored_name, sorted(names)), until_ms, on_locked)
 
 
@@ -688,14 +721,14 @@ def list_format_and_key_objects(repository: Repository) -> Iterable[str]:
 def _find_packs_locked_by_base(
     repository: Repository, locking: ObjectLockSettings, manifest: Manifest, until_ms: int
 ) -> set[str]:
-    """Return the packs that the base of a snapshot has already locked until this time, or longer."""
+    """Return the packs that were locked until at least `until_ms` when the snapshot's base was published."""
     try:
         base = repository.read_manifest(manifest.base or "")
     except (UnknownSnapshot, DamagedObject):
         return set()
     if compute_lock_end_ms(base.ended_ms, locking.days) < until_ms:
         return set()
-    # A pack that was uploaded later replaces a damaged one, and is not locked yet.
+    # A pack modified after the base was taken is a replacement for a damaged pack, and is not locked yet.
     stored_packs = repository.list_packs()
     packs = (pack.digest for pack in base.packs if pack.digest in stored_packs)
     return {storage.format_pack_name(pack) for pack in packs if stored_packs[pack].modified_ms < base.ended_ms}

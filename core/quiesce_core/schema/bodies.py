@@ -1,4 +1,7 @@
-"""Record bodies: check them once, when they are written, and read single fields. Format: docs/formats/record.md."""
+"""Validates record bodies when they are written, and extracts the fields that indexes and constraints need.
+
+The body format is described in docs/formats/record.md.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +24,17 @@ from quiesce_core._native import doubtful_bodies, excessive_number, reserved_key
 MAX_NESTING = 200
 
 # Possessive quantifiers: without them, the matcher keeps a backtracking state for each character of a long string.
-# The last quote may be missing. Otherwise the search would begin again at each escaped quote of an unclosed string.
+# The closing quote is optional, or the search would restart at each escaped quote of an unterminated string.
 _STRINGS = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?', re.DOTALL)
 # Each bracket becomes the signed byte 1 or -1. A loop in Python would take seconds for a large body.
 _BRACKET_STEPS = bytes.maketrans(b"{[}]", b"\x01\x01\xff\xff")
 _OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
 # Characters that JSON allows in a field name, but msgspec does not.
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
-# A struct is the fastest decoder, but it compares each name in a body with all its fields.
+# Decoding into a struct is fastest, but it compares each key in a body with every field of the struct.
 MAX_STRUCT_FIELDS = 200
-# A body with more values besides the wanted ones is split first. It may have long lists, or repeat a name many times.
+# A body with more extra values than this is split into raw fields before any are decoded, because it may contain long
+# lists or repeat a key many times.
 _MAX_FURTHER_VALUES = 32
 
 
@@ -39,7 +43,7 @@ class _ClassHeader(msgspec.Struct):
 
 
 _decode_header = msgspec.json.Decoder(_ClassHeader).decode
-# A list can have millions of fractions only if they are short, and so repeat.
+# Caching helps because a list can only hold millions of fractions if they are short, and therefore repeat.
 _decode_value = msgspec.json.Decoder(float_hook=lru_cache(1_024)(Decimal)).decode
 _split_document = msgspec.json.Decoder(dict[str, Raw]).decode
 _split_container = msgspec.json.Decoder(list[Raw] | dict[str, Raw]).decode
@@ -52,11 +56,12 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
     """Check that a body is a JSON object in UTF-8 whose numbers are within bounds, and return its `@class`.
 
     Raises:
-        InvalidDocument: the check failed. The error names the record with the text `where`.
+        InvalidDocument: the body is invalid. The error refers to the record as `where`.
     """
-    # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
+    # Check the depth first, because all replicas must store the same error. Whether the decoder would fail on the
+    # depth or on a later syntax error depends on the Python version.
     if is_nested_too_deeply(body):
-        raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels")
+        raise InvalidDocument(where=where, detail=f"it is nested more than {MAX_NESTING} levels deep")
     class_name = _decode_class(body, where)
     if (number := excessive_number(body)) is not None:
         detail = f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
@@ -67,10 +72,10 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
 def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
     """Like `validate_and_read_class`, but also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
 
-    Only new bodies are checked in this way. A body from an old snapshot may fail this check.
+    This is only for new bodies, because a body from an old snapshot may not pass.
 
     Raises:
-        InvalidDocument: the check failed. The error names the record with the text `where`.
+        InvalidDocument: the body is invalid. The error refers to the record as `where`.
     """
     class_name = validate_and_read_class(body, where)
     if (reason := reserved_key_error(body)) is not None:
@@ -79,24 +84,36 @@ def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
 
 
 def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ()) -> FieldReader:
-    """Return a function that reads these top-level fields of a body that `validate_and_read_class` has accepted.
+    """Build a function that extracts the class and the given top-level fields from an already validated body.
 
-    Numbers with a fraction or an exponent are returned as Decimal, with all their digits. A list or map in one of the
-    `opaque_fields` may be returned as Raw, because its items take long to decode. The function raises InvalidDocument.
+    The function returns `(class name, values)`, with UNSET for a missing field, or raises InvalidDocument. Numbers
+    with a fraction or an exponent become Decimal, so no digit is lost. A list or map in one of the `opaque_fields` may
+    be left undecoded as Raw, because decoding its items is slow.
+
+    A small body is decoded in one step into a generated struct. Otherwise the body is first split into raw values,
+    and only the wanted ones are decoded.
     """
     fits_struct = len(fields) <= MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
     decode_values = _make_struct_decoder(fields, Any) if fits_struct else None
     max_commas = len(fields) + _MAX_FURTHER_VALUES
     names = ("@class", *fields)
-    # Most classes never need it.
-    get_splitter = cache(lambda: _make_struct_decoder(fields, Raw) if fits_struct else _make_generic_splitter(fields))
+
+    # Created on first use, because most classes never need it.
+    @cache
+    def get_splitter() -> Callable[[bytes], tuple[Any, ...]]:
+        return _make_struct_decoder(fields, Raw) if fits_struct else _make_generic_splitter(fields)
 
     def decode_field(name: str, raw: Any) -> Any:
-        is_final = type(raw) is not Raw or (name in opaque_fields and memoryview(raw)[0] in b"[{")
-        return raw if is_final else _decode_value(raw)
+        if type(raw) is not Raw:
+            # The field is missing.
+            return raw
+        if name in opaque_fields and memoryview(raw)[0] in b"[{":
+            return raw
+        return _decode_value(raw)
 
     def read_fields(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
         try:
+            # Counting commas is a cheap estimate of the number of values.
             if decode_values is not None and body.count(b",") <= max_commas:
                 values = decode_values(body)
             else:
@@ -109,12 +126,12 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
 
 
 def decode_fully(value: Any) -> Any:
-    """Return a value from a field reader with all its items."""
+    """Finish decoding a value that a field reader may have left as Raw."""
     return _decode_value(value) if type(value) is Raw else value
 
 
 def decode_outline(container: Raw) -> list[Raw] | dict[str, Raw]:
-    """Return a list or map from a field reader without decoding its items."""
+    """Decode only the top level of a raw list or map, leaving its items as Raw."""
     return _split_container(container)
 
 
@@ -123,6 +140,7 @@ def _needs_generic_decoder(field: str) -> bool:
 
 
 def _make_struct_decoder(fields: Sequence[str], value_type: Any) -> Callable[[bytes], tuple[Any, ...]]:
+    """Build a decoder that returns a body's `@class` followed by the values of `fields`, each as `value_type`."""
     names = [f"f{i}" for i in range(len(fields))]
     struct_fields = [
         (name, value_type, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)
@@ -135,7 +153,7 @@ def _make_struct_decoder(fields: Sequence[str], value_type: Any) -> Callable[[by
 
 
 def _make_generic_splitter(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
-    """Do the same as `_make_struct_decoder` with Raw, for names that a struct cannot have. It is slower."""
+    """A slower equivalent of `_make_struct_decoder(fields, Raw)`, for fields that a struct cannot represent."""
 
     def split_values(body: bytes) -> tuple[Any, ...]:
         document = _split_document(body)
@@ -156,14 +174,14 @@ def _decode_class(body: bytes, where: str) -> str | None:
 
 def _describe_decode_error(error: Exception) -> str:
     if isinstance(error, InvalidOperation):
-        return "a number has too large an exponent"
+        return "the exponent of a number is too large"
     if isinstance(error, RecursionError):
-        return f"it nests deeper than {MAX_NESTING} levels"
+        return f"it is nested more than {MAX_NESTING} levels deep"
     return " ".join(split_at_spaces(str(error))) or type(error).__name__
 
 
 def is_nested_too_deeply(json: bytes) -> bool:
-    """Return whether a text, which need not be valid JSON, has more than MAX_NESTING levels of brackets."""
+    """Return whether brackets are nested more than MAX_NESTING levels deep. The input need not be valid JSON."""
     if json.count(b"{") + json.count(b"[") <= MAX_NESTING or not doubtful_bodies([json]):
         return False
     steps = _STRINGS.sub(b"", json).translate(_BRACKET_STEPS, _OTHER_BYTES)

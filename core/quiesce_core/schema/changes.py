@@ -1,7 +1,7 @@
-"""Applies a list of changes to the definition of a database, all or none. Pure.
+"""Applies a list of schema changes to a copy of a database definition, either all or none, without any I/O.
 
-The nodes use it for AlterSchema. An import uses it to find the changes that the nodes would refuse, before it writes
-anything.
+The nodes use this for AlterSchema. An import uses it to find out whether the nodes would reject its schema, before it
+writes anything.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from quiesce_core.schema.constraints import PROPERTY_TYPES, find_bound_problem
 from quiesce_core.schema.patterns import list_class_patterns
 from quiesce_core.schema.write_budget import WriteBudget
 
-# The parts of a property that determine the keys of an index.
+# The property attributes that determine how index keys are encoded.
 _KEY_ATTRIBUTES = ("type", "linked_type", "collate")
-# Maximum number of direct and indirect super-classes. A write into a class reads all of them.
+# The maximum number of direct and indirect superclasses, because a write to a class reads all of them.
 MAX_SUPER_CLASSES = 200
 _MAINTAINED_INDEX_TYPES = ("UNIQUE", "NOTUNIQUE", "DICTIONARY")
 _NAME_BYTES = 512
@@ -68,11 +68,13 @@ def change_schema(
     next_index: int,
     budget: WriteBudget | None = None,
 ) -> SchemaResult:
-    """Apply changes in order. `next_cluster` and `next_index` are the lowest ids that were never used.
+    """Apply changes in order to a copy of `database`, and return the new definition and its effects on the data.
+
+    `next_cluster` and `next_index` are the next record cluster id and index id that have never been used.
 
     Raises:
-        InvalidSchemaChange, UnknownClass: one of the changes is not possible. None is applied.
-        BatchTooLarge: their searches exceed the `budget`.
+        InvalidSchemaChange, UnknownClass: one of the changes is invalid, so none is applied.
+        BatchTooLarge: the lookups that the changes need exceed the `budget`.
     """
     message = Database()
     message.CopyFrom(database)
@@ -85,13 +87,13 @@ def change_schema(
 
 
 def check_database_name(name: str) -> None:
-    """Raise InvalidDatabaseName if no database can have this name."""
+    """Raise InvalidDatabaseName unless the name is 1 to 128 letters, digits, `$`, `_` or `-`."""
     if _DATABASE_NAME.fullmatch(name) is None:
         raise reasons.invalid_database_name(database=name)
 
 
 def build_new_database(name: str, database_id: int, *, importing: bool) -> SchemaResult:
-    """Return a new database with OrientDB's own clusters and the classes V and E. For an import it is empty.
+    """Return a new database with OrientDB's built-in record clusters and classes V and E, or empty for an import.
 
     Raises:
         InvalidDatabaseName: the name is not valid.
@@ -99,7 +101,7 @@ def build_new_database(name: str, database_id: int, *, importing: bool) -> Schem
     check_database_name(name)
     message = Database(name=name, id=database_id)
     message.state = DatabaseState.DATABASE_STATE_IMPORTING if importing else DatabaseState.DATABASE_STATE_ONLINE
-    editor = _SchemaEditor(SchemaResult(message, 0, 1))
+    editor = _SchemaEditor(SchemaResult(message, next_cluster=0, next_index=1))
     if not importing:
         for cluster_id, cluster in enumerate(("internal", "index", "manindex", "default", "v", "e")):
             editor.create_cluster(RecordCluster(id=cluster_id, name=cluster))
@@ -111,7 +113,7 @@ def build_new_database(name: str, database_id: int, *, importing: bool) -> Schem
 
 @dataclass(slots=True)
 class SchemaResult:
-    """The changed definition, and the changes of the data that it requires."""
+    """The new database definition, and the data changes that the caller must make to match it."""
 
     message: Database
     next_cluster: int
@@ -125,22 +127,25 @@ class SchemaResult:
 
 
 class _SchemaEditor:
+    """Edits `result.message` in place. `apply` dispatches to the method named after each `SchemaChange` field."""
+
     def __init__(self, result: SchemaResult, budget: WriteBudget | None = None) -> None:
         self.budget = budget or WriteBudget(enforced=False)
         self.result = result
         self.message = result.message
+        # Record cluster ids by lower-case name.
         self.clusters = {to_lower_case(cluster.name): cluster.id for cluster in self.message.clusters}
-        # The message gets these at the end, so that a removal needs no search.
+        # `sort_definitions` writes these back to the message, so that removing one needs no linear search.
         self.clusters_by_id = {cluster.id: cluster for cluster in self.message.clusters}
         self.indexes = {index.name for index in self.message.indexes}
         # Record clusters that an import is filling.
         self.importing_clusters = {cluster.id for cluster in self.message.clusters if cluster.importing}
-        # Property names by class name, only for classes that have got a property here.
+        # A cache of property names by class name, filled when a property is added to the class.
         self.properties: dict[str, set[str]] = {}
         # Class names by record cluster id.
         self.owners = {number: owner.name for owner in self.message.classes for number in owner.cluster_ids}
         self.classes = {to_lower_case(definition.name): definition for definition in self.message.classes}
-        # The definitions come from an export. Some may have features that this store keeps but does not support.
+        # Whether the definitions come from an export, and so may use features that are preserved but not supported.
         self.importing = self.message.state == DatabaseState.DATABASE_STATE_IMPORTING
 
     def build_error(self, detail: str) -> InvalidSchemaChange:
@@ -155,18 +160,21 @@ class _SchemaEditor:
     # --- record clusters
 
     def create_cluster(self, cluster: RecordCluster) -> None:
+        """Add a record cluster with the requested id, or with the next free id if none is requested."""
         name = self._validate_name("cluster", cluster.name)
         if to_lower_case(name) in self.clusters:
             raise self.build_error(f"record cluster `{name}` already exists")
+
         # Id 0 is valid only for the cluster `internal`. For any other name, 0 means that no id was given.
         has_id = cluster.id > 0 or to_lower_case(name) == "internal"
-        # An import into an existing database must not reuse an id: old links would lead to the new records.
+        # A merge must not reuse an id, because old links would then point to the new records.
         is_id_used = cluster.importing and cluster.id < self.result.next_cluster
         cluster_id = cluster.id if has_id and not is_id_used else self._find_free_cluster_id()
         if cluster_id > MAX_CLUSTER_ID:
             raise self.build_error(f"record cluster id {cluster_id} is over the limit of {MAX_CLUSTER_ID}")
         if cluster_id in self.clusters_by_id:
             raise self.build_error(f"there is already a record cluster with id {cluster_id}")
+
         self.clusters_by_id[cluster_id] = RecordCluster(id=cluster_id, name=name, importing=cluster.importing)
         if cluster.importing:
             self.importing_clusters.add(cluster_id)
@@ -175,6 +183,7 @@ class _SchemaEditor:
         self.result.next_cluster = max(self.result.next_cluster, cluster_id + 1)
 
     def _find_free_cluster_id(self) -> int:
+        """Return an id that was never used. Once those run out, return the lowest id that is currently free."""
         if self.result.next_cluster <= MAX_CLUSTER_ID:
             return self.result.next_cluster
         for cluster_id in range(1, MAX_CLUSTER_ID + 1):
@@ -192,11 +201,14 @@ class _SchemaEditor:
     def publish_cluster(self, name: str) -> None:
         self._get_cluster(name).importing = False
         self.importing_clusters.discard(self._get_cluster(name).id)
+        # The remaining changes of this request carry the imported definitions.
         self.importing = True
 
     def discard_cluster(self, name: str) -> None:
         if not self._get_cluster(name).importing:
-            raise self.build_error(f"record cluster `{name}` is in use and was not left by an import")
+            raise self.build_error(
+                f"record cluster `{name}` cannot be discarded, because it is not part of an unfinished import"
+            )
         self._remove_cluster(self._get_cluster(name).id)
 
     def add_cluster(self, change: AddRecordCluster) -> None:
@@ -217,9 +229,8 @@ class _SchemaEditor:
                 f"the limit is {MAX_CHOSEN_POSITION + 1}"
             )
         if change.cluster in self.clusters_by_id:
-            self.result.reserved[change.cluster] = max(
-                self.result.reserved.get(change.cluster, 0), change.next_position
-            )
+            already_reserved = self.result.reserved.get(change.cluster, 0)
+            self.result.reserved[change.cluster] = max(already_reserved, change.next_position)
         self.result.next_cluster = max(self.result.next_cluster, change.cluster + 1)
 
     def drop_cluster(self, name: str) -> None:
@@ -228,7 +239,7 @@ class _SchemaEditor:
             definition = self._get_class(self.owners[cluster_id])
             if len(definition.cluster_ids) == 1:
                 raise self.build_error(
-                    f"record cluster `{name}` is the only one of class `{definition.name}`; drop the class"
+                    f"record cluster `{name}` is the only one in class `{definition.name}`; drop the class instead"
                 )
             self.budget.pay_for_search(len(definition.cluster_ids))
             definition.cluster_ids.remove(cluster_id)
@@ -237,7 +248,8 @@ class _SchemaEditor:
         self._remove_cluster(cluster_id)
 
     def _remove_cluster(self, cluster_id: int) -> None:
-        del self.clusters[to_lower_case(self.clusters_by_id.pop(cluster_id).name)]
+        cluster = self.clusters_by_id.pop(cluster_id)
+        del self.clusters[to_lower_case(cluster.name)]
         self.importing_clusters.discard(cluster_id)
         self.owners.pop(cluster_id, None)
         if cluster_id in self.result.created_clusters:
@@ -248,9 +260,11 @@ class _SchemaEditor:
     # --- classes
 
     def create_class(self, requested: ClassDefinition) -> None:
+        """Add a class. A concrete class that lists no record clusters gets a new one, named after the class."""
         name = self._validate_name("class", requested.name)
         if to_lower_case(name) in self.classes:
             raise self.build_error(f"class `{name}` already exists")
+
         definition = ClassDefinition()
         definition.CopyFrom(requested)
         if definition.abstract:
@@ -261,6 +275,8 @@ class _SchemaEditor:
             if not definition.cluster_ids:
                 definition.cluster_ids.append(self._create_class_cluster(name))
             self._check_clusters(definition)
+
+        # Add the class without its properties, and then add them one at a time so that each is validated.
         properties = list(definition.properties)
         del definition.properties[:]
         added = self.message.classes.add()
@@ -280,6 +296,7 @@ class _SchemaEditor:
         return self.clusters[name]
 
     def _check_clusters(self, definition: ClassDefinition) -> None:
+        """Check that a class can own its record clusters, and make the first one the default if none is set."""
         for cluster_id in definition.cluster_ids:
             self._check_cluster_unowned(definition.name, cluster_id)
         if len(set(definition.cluster_ids)) < len(definition.cluster_ids):
@@ -304,10 +321,12 @@ class _SchemaEditor:
     def drop_class(self, name: str) -> None:
         definition = self._get_class(name)
         lower_name = to_lower_case(name)
-        subclasses = [c.name for c in self.message.classes if lower_name in map(to_lower_case, c.super_classes)]
+        subclasses = [
+            other.name for other in self.message.classes if lower_name in map(to_lower_case, other.super_classes)
+        ]
         if subclasses:
             raise self.build_error(
-                f"class `{definition.name}` has sub-classes: {', '.join(subclasses)}; drop those first"
+                f"class `{definition.name}` has subclasses: {', '.join(subclasses)}; drop them first"
             )
         self._remove_indexes({index.name for index in self.message.indexes if index.class_name == definition.name})
         for cluster_id in list(definition.cluster_ids):
@@ -322,6 +341,7 @@ class _SchemaEditor:
         self._add_property(self._get_class(change.class_name), change.property)
 
     def _add_property(self, definition: ClassDefinition, new_property: PropertyDefinition) -> None:
+        """Validate a property's name, type, bounds and pattern, and append the property to a class."""
         name = self._validate_name("property", new_property.name)
         if name.startswith("@"):
             raise self.build_error(f"`{name}` is not a valid property name: names with `@` are reserved for OrientDB")
@@ -331,9 +351,8 @@ class _SchemaEditor:
         if name in names:
             raise self.build_error(f"class `{definition.name}` already has a property `{name}`")
         if to_upper_case(new_property.type) not in PROPERTY_TYPES:
-            raise self.build_error(f"property `{name}`: there is no type `{new_property.type}`")
-        # The bounds of an import may have a form that only OrientDB supports. They are kept for exports and not
-        # checked.
+            raise self.build_error(f"property `{name}`: unknown type `{new_property.type}`")
+        # Imported bounds may use a syntax that only OrientDB supports. They are preserved for export, not validated.
         if not self.importing:
             problem = find_bound_problem(new_property)
             if problem:
@@ -354,7 +373,7 @@ class _SchemaEditor:
         ]
         if index_names:
             raise self.build_error(
-                f"property `{change.name}` is used by the indexes {', '.join(index_names)}; drop those first"
+                f"property `{change.name}` is used by the indexes {', '.join(index_names)}; drop them first"
             )
         del definition.properties[position]
         self.properties.pop(definition.name, None)
@@ -362,31 +381,40 @@ class _SchemaEditor:
     # --- indexes
 
     def create_index(self, requested: IndexDefinition) -> None:
+        """Add an index definition and assign its id. It replaces an index of the same name whose build failed.
+
+        An index is "maintained" if Quiesce can keep its entries up to date. Only an import may create any other
+        index, such as a Lucene index, of which just the definition is kept.
+        """
         name = self._validate_name("index", requested.name)
         if name in self.indexes:
-            if not next(existing for existing in self.message.indexes if existing.name == name).build.failure:
+            existing = next(other for other in self.message.indexes if other.name == name)
+            if not existing.build.failure:
                 raise self.build_error(f"index `{name}` already exists")
             self.budget.pay_for_search(2 * len(self.indexes))
             self.drop_index(name)
+
         index = IndexDefinition()
         index.CopyFrom(requested)
         index.ClearField("build")
-        base = to_upper_case(index.type).removesuffix("_HASH_INDEX")
-        lucene = to_upper_case(index.algorithm) == "LUCENE"
-        index.maintained = (
-            base in _MAINTAINED_INDEX_TYPES and bool(index.class_name) and bool(index.fields) and not lucene
-        )
+        base_type = to_upper_case(index.type).removesuffix("_HASH_INDEX")
+        is_lucene = to_upper_case(index.algorithm) == "LUCENE"
+        is_supported = base_type in _MAINTAINED_INDEX_TYPES and not is_lucene
+        index.maintained = is_supported and bool(index.class_name) and bool(index.fields)
         if index.class_name:
             index.class_name = self._get_class(index.class_name).name
+
         if index.maintained:
+            # Settings that an index field omits are taken from the property that it indexes.
             for index_field in index.fields:
                 is_complete = index_field.by and index_field.key_type and index_field.collate
                 declared = None if is_complete else self._find_property(index.class_name, index_field.name)
                 fill_index_field_defaults(index_field, declared)
         elif not self.importing:
             raise self.build_error(
-                f"an index of type `{index.type}` without a class and fields cannot be kept up to date"
+                f"index type `{index.type}` is not supported, or the index has no class or no fields"
             )
+
         index.id = self.result.next_index
         self.result.next_index += 1
         self.message.indexes.append(index)
@@ -394,6 +422,7 @@ class _SchemaEditor:
         self.result.created_indexes.add(index.id)
 
     def _find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
+        """Find a property in a class or its nearest superclass, charging the search to the budget."""
         visited: set[str] = set()
         queue = deque([to_lower_case(class_name)])
         while queue:
@@ -424,14 +453,14 @@ class _SchemaEditor:
             else:
                 self.result.dropped_indexes.append(index_id)
 
-    # --- changes of existing definitions
+    # --- altering existing definitions
 
     def alter_class(self, change: AlterClass) -> None:
         definition = self._get_class(change.definition.name)
         altered = build_altered_class(definition, change.definition)
         if altered.abstract and altered.cluster_ids:
             raise self.build_error(f"class `{altered.name}` has record clusters and cannot become abstract")
-        # Release the class's own record clusters, so that it can keep them.
+        # Release the class's record clusters first, so that the ownership check lets it keep them.
         for cluster_id in definition.cluster_ids:
             del self.owners[cluster_id]
         del definition.cluster_ids[:]
@@ -448,18 +477,16 @@ class _SchemaEditor:
         problem = find_property_problem(self.message, definition, new_property)
         if problem:
             raise self.build_error(problem)
-        next(existing for existing in definition.properties if existing.name == new_property.name).CopyFrom(
-            new_property
-        )
+        old_property = next(existing for existing in definition.properties if existing.name == new_property.name)
+        old_property.CopyFrom(new_property)
 
     def alter_cluster(self, change: AlterRecordCluster) -> None:
         cluster_id = self._get_cluster(change.name).id
         name = self._validate_name("cluster", change.new_name)
         if not ENGINE_CLUSTERS.isdisjoint((to_lower_case(change.name), to_lower_case(name))):
-            # Otherwise exports would miss records from now on, or OrientDB's engine would find records that are not its
-            # own.
+            # Exports would start to skip these records, or OrientDB would find foreign records among its own.
             raise self.build_error(
-                f"record cluster `{change.name}` cannot be renamed to `{name}`: OrientDB's engine uses this name"
+                f"record cluster `{change.name}` cannot be renamed to `{name}`: the name is reserved by OrientDB"
             )
         if self.clusters.get(to_lower_case(name), cluster_id) != cluster_id:
             raise self.build_error(f"record cluster `{name}` already exists")
@@ -476,15 +503,15 @@ class _SchemaEditor:
             del self.message.preserved[change.section]
 
     def check_super_classes(self) -> None:
-        """Check the super-classes after the last change: an export may list a class before its super-class."""
+        """Validate inheritance. This runs after all changes, because a class may precede its superclass."""
         problem = find_super_class_problem(self.classes)
         if problem:
             raise self.build_error(problem)
 
     def sort_definitions(self) -> None:
-        """Sort the definitions. This happens only once: after each change it would take minutes for a large schema.
+        """Sort the definitions once, at the end. Sorting after each change would take minutes for a large schema.
 
-        Sorting moves messages, and references to them become invalid. So this is the last step.
+        This must be the last step, because sorting moves the messages and invalidates references to them.
         """
         self.message.ClearField("clusters")
         self.message.clusters.extend(cluster for _, cluster in sorted(self.clusters_by_id.items()))
@@ -499,12 +526,12 @@ class _SchemaEditor:
 
     def _validate_name(self, kind: str, name: str) -> str:
         if not name or len(name.encode()) > _NAME_BYTES or name != strip_spaces(name) or not is_printable(name):
-            raise self.build_error(f"`{name}` is not a valid name for a {kind}")
+            raise self.build_error(f"`{name}` is not a valid {kind} name")
         return name
 
 
 def build_altered_class(definition: ClassDefinition, requested: ClassDefinition) -> ClassDefinition:
-    """Return the changed definition of a class. It keeps its name and its properties."""
+    """Return the `requested` class definition, but with the name and properties of the existing `definition`."""
     altered = ClassDefinition()
     altered.CopyFrom(requested)
     altered.name = definition.name
@@ -516,34 +543,42 @@ def build_altered_class(definition: ClassDefinition, requested: ClassDefinition)
 
 
 def find_property_problem(database: Database, definition: ClassDefinition, new_property: PropertyDefinition) -> str:
-    """Return why a property cannot be changed as requested, or an empty string."""
+    """Return why a property of the class `definition` cannot be altered to `new_property`, or "" if it can.
+
+    The property must exist, and its new type, bounds and pattern must be valid. Attributes that determine index keys
+    cannot change while an index on the class or a subclass uses the property.
+    """
     old_property = next((declared for declared in definition.properties if declared.name == new_property.name), None)
     if old_property is None:
         return f"class `{definition.name}` has no property `{new_property.name}`"
     if to_upper_case(new_property.type) not in PROPERTY_TYPES:
-        return f"property `{new_property.name}`: there is no type `{new_property.type}`"
+        return f"property `{new_property.name}`: unknown type `{new_property.type}`"
     problem = find_bound_problem(new_property, old_property)
     if problem:
         return f"property `{new_property.name}`: {problem}"
-    changed = [
-        part
-        for part in _KEY_ATTRIBUTES
-        if _normalize_key_attribute(getattr(old_property, part))
-        != _normalize_key_attribute(getattr(new_property, part))
-    ]
-    class_names = Schema(database).get_subclass_names(definition.name) if changed else ()
+
+    changed_attributes = []
+    for attribute in _KEY_ATTRIBUTES:
+        old_value = _normalize_key_attribute(getattr(old_property, attribute))
+        new_value = _normalize_key_attribute(getattr(new_property, attribute))
+        if old_value != new_value:
+            changed_attributes.append(attribute)
+    if not changed_attributes:
+        return ""
+
+    class_names = Schema(database).get_subclass_names(definition.name)
     index_names = [
         index.name
         for index in database.indexes
         if is_updated_by_writes(index)
         and to_lower_case(index.class_name) in class_names
-        and any(part.name == new_property.name for part in index.fields)
+        and any(index_field.name == new_property.name for index_field in index.fields)
     ]
-    if changed and index_names:
-        parts = ", ".join(part.replace("_", " ") for part in changed)
+    if index_names:
+        attributes = ", ".join(attribute.replace("_", " ") for attribute in changed_attributes)
         return (
-            f"the indexes {', '.join(index_names)} go by the {parts} of property `{new_property.name}`; "
-            "drop those first"
+            f"the indexes {', '.join(index_names)} depend on the {attributes} of property `{new_property.name}`; "
+            "drop them first"
         )
     return ""
 
@@ -553,9 +588,9 @@ def _normalize_key_attribute(value: str) -> str:
 
 
 def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
-    """Return an error in the super-classes, or an empty string.
+    """Describe the first missing superclass, inheritance cycle or oversized hierarchy. Return "" if there is none.
 
-    Also changes the names of super-classes to the spelling in their own definitions.
+    As a side effect, each superclass name is changed to the capitalization with which that class was declared.
 
     Args:
         classes: definitions by lower-case name.
@@ -564,8 +599,9 @@ def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
         for i, parent in enumerate(definition.super_classes):
             super_class = classes.get(to_lower_case(parent))
             if super_class is None:
-                return f"class `{definition.name}` names the super-class `{parent}`, which does not exist"
+                return f"class `{definition.name}` extends `{parent}`, which does not exist"
             definition.super_classes[i] = super_class.name
+
     ancestors_by_class: dict[str, set[str]] = {}
     for name in classes:
         problem = _find_inheritance_problem(classes, name, ancestors_by_class)
@@ -575,7 +611,7 @@ def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
 
 
 def collect_ancestors(classes: Mapping[str, ClassDefinition], names: Iterable[str]) -> dict[str, set[str]]:
-    """Return all super-classes of some classes of a valid definition. All names are in lower case."""
+    """Map the named classes of a valid schema to their direct and indirect superclasses, all in lower case."""
     ancestors_by_class: dict[str, set[str]] = {}
     for name in names:
         _find_inheritance_problem(classes, name, ancestors_by_class)
@@ -585,25 +621,32 @@ def collect_ancestors(classes: Mapping[str, ClassDefinition], names: Iterable[st
 def _find_inheritance_problem(
     classes: Mapping[str, ClassDefinition], name: str, ancestors_by_class: dict[str, set[str]]
 ) -> str:
-    """Return an error in a class or its super-classes. Store the names of its super-classes in `ancestors_by_class`."""
-    open_classes: set[str] = set()
-    # Use an explicit stack: a chain of super-classes may exceed the recursion limit of the interpreter.
+    """Describe an inheritance cycle or an excess of superclasses above the class `name`, or return "" if it is valid.
+
+    This is a depth-first search. It stores all superclasses of each finished class in `ancestors_by_class`, which
+    callers share between calls. All names are in lower case.
+    """
+    entered_classes: set[str] = set()
+    # The stack is explicit, because an inheritance chain may exceed Python's recursion limit. Each class is pushed
+    # twice: first to enter it, and then to finish it once its parents are done.
     stack = [(name, False)]
     while stack:
-        current, leaving = stack.pop()
+        current, parents_done = stack.pop()
         if current in ancestors_by_class:
             continue
         parents = {to_lower_case(parent) for parent in classes[current].super_classes}
-        if leaving:
+        if parents_done:
             ancestors = parents.union(*(ancestors_by_class[parent] for parent in parents))
             if len(ancestors) > MAX_SUPER_CLASSES:
-                return f"class `{classes[current].name}` has more than {MAX_SUPER_CLASSES} super-classes"
+                return f"class `{classes[current].name}` has more than {MAX_SUPER_CLASSES} superclasses"
             ancestors_by_class[current] = ancestors
             continue
-        open_classes.add(current)
+
+        entered_classes.add(current)
         stack.append((current, True))
         for parent in sorted(parents.difference(ancestors_by_class)):
-            if parent in open_classes:
-                return f"class `{classes[parent].name}` would be its own super-class"
+            # A class that was entered but not finished is on the current path, so this is a cycle.
+            if parent in entered_classes:
+                return f"class `{classes[parent].name}` would be its own superclass"
             stack.append((parent, False))
     return ""

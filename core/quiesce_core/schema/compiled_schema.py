@@ -1,7 +1,7 @@
-"""The schema of a database, compiled for writes.
+"""A database schema compiled for the write path: for each class, the constraints to check and the indexes to update.
 
-It is immutable: a change creates a new one (see quiesce_core.schema.changes). The names of classes are not
-case-sensitive.
+A compiled schema is immutable, so a schema change creates a new one (see quiesce_core.schema.changes). Class names are
+case-insensitive.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from quiesce_core.schema.constraints import Constraint, compile_constraints
 from quiesce_core.schema.write_budget import ClassPrices
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
-# The codes in `@fieldTypes` of the property types that can list edges.
+# The `@fieldTypes` code of each property type that can hold a vertex's edges.
 _LINK_TYPE_CODES = {"LINK": ord("x"), "LINKLIST": ord("z"), "LINKSET": ord("n"), "LINKBAG": ord("g")}
 
 
@@ -37,17 +37,19 @@ class ClassPlan:
     clusters: frozenset[int]
     indexes: tuple[IndexPlan, ...]
     constraints: tuple[Constraint, ...]
-    # Reads the fields that indexes and constraints need. None: they need no fields. Only indexes need all items.
+    # Reads the fields that indexes and constraints use, or None if they use none. Collections that are not indexed
+    # may be left undecoded.
     read_fields: FieldReader | None
     prices: ClassPrices
     is_vertex: bool
-    # For an edge class: the fields that list its edges in the vertices `out` and `in`. Empty for other classes.
+    # For an edge class: the fields that list its edges in the source and target vertex, such as
+    # ("out_Knows", "in_Knows"). Empty for other classes.
     vertex_fields: tuple[str, ...]
     # For a vertex class: the type codes of the properties that can list edges, by name.
     link_types: dict[str, int]
     # Whether an index or a constraint uses a field that is named like an edge field.
     checks_edge_fields: bool
-    # The place of each field in the result of `read_fields`.
+    # The index of each field in the values that `read_fields` returns.
     field_positions: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -62,7 +64,7 @@ class CompiledSchema(Schema):
     def __init__(self, definition: Database) -> None:
         super().__init__(definition)
         self.importing: bool = definition.state == IMPORTING
-        # The plans of the classes that were written since this version of the schema, by name.
+        # Plans by class name, built on first use.
         self._plans: dict[str, ClassPlan] = {}
         self._cluster_plans: dict[int, ClassPlan | None] = {}
 
@@ -78,13 +80,13 @@ class CompiledSchema(Schema):
 
     @cached_property
     def cluster_labels(self) -> dict[int, tuple[str, bool]]:
-        """The class name of each record cluster (empty: none), and whether an import fills it, by cluster id."""
+        """For each record cluster id: the owning class's name ("" if none), and whether an import is filling it."""
         names = {cluster: definition.name for cluster, definition in self.owners.items()}
         return {cluster: (names.get(cluster, ""), self.is_cluster_importing(cluster)) for cluster in self.clusters}
 
     @cached_property
     def engine_clusters(self) -> frozenset[int]:
-        """The record clusters that OrientDB's engine uses. No export or import includes their records."""
+        """The ids of OrientDB's internal record clusters, whose records are never exported or imported."""
         return frozenset(
             cluster.id for cluster in self.definition.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS
         )
@@ -96,7 +98,7 @@ class CompiledSchema(Schema):
 
     @cached_property
     def dictionary_prefixes(self) -> frozenset[bytes]:
-        """How the keys begin of the DICTIONARY indexes that writes update."""
+        """The key prefixes of the DICTIONARY indexes that writes update."""
         plans = (plan_index(self.id, index) for index in self.definition.indexes if is_updated_by_writes(index))
         return frozenset(plan.prefix for plan in plans if plan.replaces_duplicates)
 
@@ -109,7 +111,7 @@ class CompiledSchema(Schema):
         return indexes
 
     def group_clusters_by_indexed_class(self, clusters: Set[int]) -> dict[str, set[int]]:
-        """Return which of `clusters` the indexes of each class cover, by the lower-case name of the class."""
+        """Map the lower-case name of each indexed class to the subset of `clusters` that its indexes cover."""
         owners = {cluster: to_lower_case(self.owners[cluster].name) for cluster in clusters & self.owners.keys()}
         ancestors = collect_ancestors(self.classes, owners.values())
         groups: dict[str, set[int]] = {name: set() for name in self._updated_indexes}
@@ -121,7 +123,7 @@ class CompiledSchema(Schema):
     def is_cluster_importing(self, cluster: int) -> bool:
         """Whether an import is filling a record cluster.
 
-        The records keep their positions and versions, and readers do not see them yet.
+        If so, written records keep their given positions and versions, and are not yet visible to readers.
         """
         record_cluster = self.clusters.get(cluster)
         return self.importing or (record_cluster is not None and record_cluster.importing)
@@ -130,7 +132,7 @@ class CompiledSchema(Schema):
         """Check that exports and imports include the records of a record cluster.
 
         Raises:
-            EngineCluster: they do not, because OrientDB's engine uses the cluster.
+            EngineCluster: it is one of OrientDB's internal record clusters.
         """
         if cluster in self.engine_clusters:
             raise reasons.engine_cluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
@@ -140,7 +142,7 @@ class CompiledSchema(Schema):
 
         Raises:
             UnknownIndex: there is no index with that name.
-            IndexNotBuilt: the index is being built, or its build has failed.
+            IndexNotBuilt: the index is being built, or its build failed.
             IndexNotMaintained: only the definition of the index is kept.
         """
         definition = self.get_index(name)
@@ -155,7 +157,7 @@ class CompiledSchema(Schema):
         """
         plan = self._plans.get(class_name)
         if plan is None:
-            # Cache only the declared spelling of the name, because requests may use many others.
+            # Cache only under the declared name, because requests could use countless other capitalizations.
             name = self.get_class(class_name).name
             plan = self._plans.get(name)
             if plan is None:
@@ -173,29 +175,41 @@ class CompiledSchema(Schema):
         try:
             return self._cluster_plans[cluster]
         except KeyError:
+            # Raises if the record cluster does not exist.
             self.get_cluster(cluster)
             owner = self.owners.get(cluster)
-            plan = self._cluster_plans[cluster] = None if owner is None else self.get_class_plan(owner.name)
+            plan = None if owner is None else self.get_class_plan(owner.name)
+            self._cluster_plans[cluster] = plan
             return plan
 
     def _build_class_plan(self, lineage: list[ClassDefinition]) -> ClassPlan:
+        """Compile what a write to a class needs: its own and inherited indexes and constraints, and its graph role.
+
+        `lineage` is the class followed by its superclasses. A database that is being imported has no constraints.
+        """
         definition = lineage[0]
-        names = {to_lower_case(ancestor.name) for ancestor in lineage}
-        index_definitions = [index for name in names for index in self._updated_indexes.get(name, ())]
+        class_names = {to_lower_case(ancestor.name) for ancestor in lineage}
+        index_definitions = [index for name in class_names for index in self._updated_indexes.get(name, ())]
         indexes = tuple(plan_index(self.id, index) for index in sorted(index_definitions, key=lambda index: index.id))
         definition_bytes = sum(part.ByteSize() for part in (*lineage, *index_definitions))
         constraints = () if self.importing else compile_constraints(lineage)
+
+        # Indexes and constraints share one field reader. Only indexed fields need their collection items decoded.
         indexed_names = [name for index in indexes for name in index.names]
         field_names = indexed_names + [constraint.name for constraint in constraints]
         field_positions = {name: position for position, name in enumerate(dict.fromkeys(field_names))}
         opaque_names = field_positions.keys() - indexed_names
-        is_vertex = "v" in names
-        label = "" if definition.name == "E" else definition.name
+
+        is_vertex = "v" in class_names
+        is_edge = "e" in class_names
+        # A vertex lists its edges in `out_<class>` and `in_<class>`, or in just `out_` and `in_` for the class E.
+        edge_label = "" if definition.name == "E" else definition.name
         link_types = {
             constraint.name: _LINK_TYPE_CODES[constraint.type]
             for constraint in constraints
             if is_vertex and constraint.name.startswith(EDGE_FIELD_PREFIXES) and constraint.type in _LINK_TYPE_CODES
         }
+
         return ClassPlan(
             name=definition.name,
             abstract=definition.abstract,
@@ -206,7 +220,7 @@ class CompiledSchema(Schema):
             read_fields=make_field_reader(list(field_positions), opaque_names) if field_positions else None,
             prices=ClassPrices(definition_bytes, indexes, constraints, field_positions),
             is_vertex=is_vertex,
-            vertex_fields=(f"out_{label}", f"in_{label}") if "e" in names else (),
+            vertex_fields=(f"out_{edge_label}", f"in_{edge_label}") if is_edge else (),
             link_types=link_types,
             checks_edge_fields=any(name.startswith(EDGE_FIELD_PREFIXES) for name in field_positions),
             field_positions=field_positions,

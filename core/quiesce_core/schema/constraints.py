@@ -35,8 +35,8 @@ _MAPS = frozenset(("EMBEDDED", "EMBEDDEDMAP", "LINKMAP"))
 _STRINGS = frozenset(("STRING", "BINARY", "CUSTOM"))
 PROPERTY_TYPES = frozenset((*_NUMBERS, *_DATES, *_LISTS, *_MAPS, *_STRINGS, "BOOLEAN", "LINK", "TRANSIENT", "ANY"))
 
-# OrientDB's default formats for dates in text: `2026-12-31`, `2026-12-31 23:59:59` and `2026-12-31 23:59:59:999`.
-# This is what `strptime` accepts in Python 3.11. Other versions accept more.
+# OrientDB's default date formats: `2026-12-31`, `2026-12-31 23:59:59` and `2026-12-31 23:59:59:999`. The pattern
+# matches exactly what `strptime` accepts in Python 3.11. Other Python versions accept more, but replicas must agree.
 _DATE = re.compile(
     "({digit}{{4}})-(1[0-2]|0?[1-9])-(3[01]|[12]{digit}|[0 ]?[1-9])"
     "(?:{space}+(2[0-3]|[01]?{digit}):([0-5]?{digit}):([0-5]?{digit})(?::([0-9]{{1,6}}))?)?".format(
@@ -70,7 +70,7 @@ class Constraint:
 
 
 def compile_constraints(lineage: Sequence[ClassDefinition]) -> tuple[Constraint, ...]:
-    """Return the constraints of a class. `lineage` is the class, followed by its super-classes."""
+    """Return a class's own and inherited constraints. `lineage` is the class followed by its superclasses."""
     constraints: dict[str, Constraint] = {}
     for definition in lineage:
         for property_definition in definition.properties:
@@ -82,29 +82,25 @@ def compile_constraints(lineage: Sequence[ClassDefinition]) -> tuple[Constraint,
 def find_bound_problem(
     property_definition: PropertyDefinition, previous: PropertyDefinition | None = None
 ) -> str | None:
-    """Return why the bounds or the pattern of a property cannot be checked, or None.
+    """Return why a property's `min`, `max` or `regexp` is invalid, or None if they are all valid.
 
-    `previous` is the previous definition. Unsupported values that an import brought may stay if they do not change.
+    When a property is altered, pass its `previous` definition. A value is then not validated if neither it nor the
+    property's type changes, because an import may have stored a value that only OrientDB supports.
     """
 
-    def is_new(attribute: str) -> bool:
+    def needs_validation(attribute: str) -> bool:
         if not property_definition.HasField(attribute):  # type: ignore[arg-type]
             return False
-        return previous is None or (previous.type, getattr(previous, attribute)) != (
-            property_definition.type,
-            getattr(property_definition, attribute),
-        )
+        if previous is None or previous.type != property_definition.type:
+            return True
+        return bool(getattr(previous, attribute) != getattr(property_definition, attribute))
 
     for attribute in ("min", "max"):
-        if (
-            is_new(attribute)
-            and _parse_bound(to_upper_case(property_definition.type), getattr(property_definition, attribute)) is None
-        ):
-            return (
-                f"{attribute} `{getattr(property_definition, attribute)}` is not a bound for type "
-                f"{property_definition.type}"
-            )
-    if is_new("regexp"):
+        bound = getattr(property_definition, attribute)
+        if needs_validation(attribute) and _parse_bound(to_upper_case(property_definition.type), bound) is None:
+            return f"{attribute} `{bound}` is not a valid bound for type {property_definition.type}"
+
+    if needs_validation("regexp"):
         try:
             compile_pattern(property_definition.regexp)
         except ValueError as error:
@@ -115,19 +111,22 @@ def find_bound_problem(
 def check_constraints(
     constraints: Sequence[Constraint], values: tuple[Any, ...], index_by_name: Mapping[str, int]
 ) -> None:
-    """Check the values of a document.
+    """Check a document's field values against the constraints of its class.
+
+    `values` comes from a field reader, and `index_by_name` maps each field name to its index in `values`. A missing
+    field is UNSET, and a list or map may still be undecoded (Raw).
 
     Raises:
-        ConstraintViolated: names the first property that violates a constraint.
+        ConstraintViolated: for the first property that violates a constraint.
     """
     for constraint in constraints:
         value = values[index_by_name[constraint.name]]
         if value is UNSET:
             if constraint.mandatory:
-                raise constraint.build_violation_error("it is mandatory and absent")
+                raise constraint.build_violation_error("the mandatory field is missing")
         elif value is None:
             if constraint.not_null:
-                raise constraint.build_violation_error("it is null")
+                raise constraint.build_violation_error("the value must not be null")
         elif type(value) is Raw:
             _check_collection(constraint, value)
         else:
@@ -143,34 +142,39 @@ def check_read_only_unchanged(
 ) -> None:
     """Check that an update does not change read-only properties.
 
-    `pay_for_respelling` gets the name of a property, and the texts of it that must be decoded.
+    `index_by_name` maps each field name to its index in `old_values` and `new_values`. A list or map may still be raw
+    JSON, which must be decoded if it differs. `pay_for_respelling` is called first with the property name and that
+    JSON, to charge the decoding to the write's budget.
 
     Raises:
-        ConstraintViolated: it does.
+        ConstraintViolated: a read-only property changed.
     """
     for constraint in constraints:
-        if constraint.read_only:
-            old = old_values[index_by_name[constraint.name]]
-            new = new_values[index_by_name[constraint.name]]
-            # Different texts can have equal values, such as `[1.0]` and `[ 1.00 ]`.
-            if old != new:
-                pay_for_respelling(constraint.name, b"".join(value for value in (old, new) if type(value) is Raw))
-                if decode_fully(old) != decode_fully(new):
-                    raise constraint.build_violation_error("it is read-only")
+        if not constraint.read_only:
+            continue
+        old = old_values[index_by_name[constraint.name]]
+        new = new_values[index_by_name[constraint.name]]
+        # Different JSON can encode equal values, such as `[1.0]` and `[ 1.00 ]`.
+        if old != new:
+            raw_json = b"".join(value for value in (old, new) if type(value) is Raw)
+            pay_for_respelling(constraint.name, raw_json)
+            if decode_fully(old) != decode_fully(new):
+                raise constraint.build_violation_error("it is read-only")
 
 
 def _check_collection(constraint: Constraint, text: Raw) -> None:
-    """Check a list or a map without decoding its items. Only bounds need their number."""
+    """Check a raw list or map without decoding its items. Without size bounds, an empty stand-in is enough."""
     has_bounds = constraint.min is not None or constraint.max is not None
     empty: object = [] if memoryview(text)[0] in b"[" else {}
     try:
         _check_value(constraint, decode_outline(text) if has_bounds else empty)
     except ConstraintViolated:
-        # Raise the error again, with the real items in its text.
+        # Repeat the check on the decoded value, so that the error message shows the real items.
         _check_value(constraint, decode_fully(text))
 
 
 def _check_value(constraint: Constraint, value: Any) -> None:
+    """Check a non-null value against a property's type, bounds and pattern. Raises ConstraintViolated."""
     problem = _find_type_problem(constraint.type, value)
     if problem:
         raise constraint.build_violation_error(f"{_format_value(value)} {problem}")
@@ -179,25 +183,31 @@ def _check_value(constraint: Constraint, value: Any) -> None:
         if size is not None:
             if constraint.min is not None and size < constraint.min:
                 raise constraint.build_violation_error(
-                    f"{prefix}{_format_value(value)} is under the minimum of {constraint.min}"
+                    f"{prefix}{_format_value(value)} is below the minimum of {constraint.min}"
                 )
             if constraint.max is not None and size > constraint.max:
                 raise constraint.build_violation_error(
-                    f"{prefix}{_format_value(value)} is over the maximum of {constraint.max}"
+                    f"{prefix}{_format_value(value)} is above the maximum of {constraint.max}"
                 )
     if constraint.pattern is not None and isinstance(value, str) and not constraint.pattern.matches(value):
         raise constraint.build_violation_error(f"{_format_value(value)} does not match the regexp")
 
 
 def _find_type_problem(type_name: str, value: Any) -> str | None:
+    """Return why a decoded JSON value is not valid for an OrientDB property type, or None if it is valid.
+
+    The result completes a sentence that starts with the value, as in "300 does not fit type BYTE".
+    """
     if type_name in _BITS:
         if not isinstance(value, int) or isinstance(value, bool):
             return f"is not of type {type_name}"
-        bits = _BITS[type_name]
-        return None if -(1 << bits - 1) <= value < 1 << bits - 1 else f"does not fit type {type_name}"
+        limit = 1 << (_BITS[type_name] - 1)
+        return None if -limit <= value < limit else f"does not fit type {type_name}"
+
     fits: bool
     if type_name in _NUMBERS:
         fits = isinstance(value, int | Decimal) and not isinstance(value, bool)
+        # NaN and infinity are stored as strings.
         fits |= type_name in FLOATS and isinstance(value, str) and value in NOT_FINITE
     elif type_name in _STRINGS:
         fits = isinstance(value, str)
@@ -217,10 +227,14 @@ def _find_type_problem(type_name: str, value: Any) -> str | None:
 
 
 def _measure_value(type_name: str, value: Any) -> tuple[Decimal | int | None, str]:
+    """Return the quantity that `min` and `max` limit (None if there is none), and a prefix for the error message.
+
+    The quantity is the value of a number or date, the length of a string or binary, or the size of a collection.
+    """
     if type_name in _NUMBERS:
         number = Decimal(value)
         # NaN is neither below the minimum nor above the maximum.
-        return None if number.is_nan() else number, ""
+        return (None if number.is_nan() else number), ""
     if type_name in _DATES:
         return (value if isinstance(value, int) else _parse_date_ms(value)), ""
     if isinstance(value, str):
@@ -233,6 +247,7 @@ def _measure_value(type_name: str, value: Any) -> tuple[Decimal | int | None, st
 
 
 def _parse_bound(type_name: str, text: str) -> Decimal | None:
+    """Parse a `min` or `max` into a finite number, or return None. A date becomes Unix milliseconds."""
     if type_name in _DATES:
         millis = _parse_date_ms(text)
         if millis is not None:
@@ -261,13 +276,14 @@ def _parse_date_ms(text: str) -> int | None:
 
 
 def _compile_constraint(class_name: str, property_definition: PropertyDefinition) -> Constraint:
+    """Parse a property's bounds and pattern into a `Constraint`. An unsupported bound or pattern is not enforced."""
     type_name = to_upper_case(property_definition.type)
     pattern = None
     if property_definition.HasField("regexp"):
         try:
             pattern = compile_pattern(property_definition.regexp)
         except ValueError:
-            # Only an import can bring an unsupported pattern. The import reports it, and the pattern is not checked.
+            # Only an import can store an unsupported pattern, and its report warns about it.
             pattern = None
     return Constraint(
         name=property_definition.name,

@@ -1,11 +1,11 @@
 """Regular expressions with OrientDB's syntax, for properties and for MATCHES.
 
-A pattern must match the whole text, as in Java's `String.matches`. The time is linear in the length of the text for
-every pattern. Look-around, back references, possessive quantifiers, and repetitions that need too large an automaton
-are refused. With backtracking, one log entry could stop every replica for hours.
+A pattern must match the whole string, as in Java's `String.matches`. Matching always takes linear time, because with
+backtracking a single log entry could stall every replica for hours. Lookaround, backreferences, possessive quantifiers
+and repetitions that need too large an automaton are therefore rejected.
 
-The work of compiling is counted in steps, which depend on the text alone. All patterns of a database share one limit.
-A deadline would not do, because replicas would decide differently.
+Compilation cost is measured in "steps", which depend only on the pattern, and all patterns of a database share one
+limit. A timeout would not work, because replicas could reach different decisions.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["build_pattern", "check_pattern_steps", "compile_pattern", "list_clas
 
 _AUTOMATON_BYTES = 64 << 10
 _CACHED_PATTERNS = 1_024
-# So the patterns of one request, or of one database, always fit into the cache.
+# The minimum charge per pattern. It ensures that all patterns of a request or a database fit into the cache.
 _MIN_STEPS = PATTERN_STEPS // _CACHED_PATTERNS
 
 
@@ -35,7 +35,7 @@ def compile_pattern(text: str) -> Pattern:
     """
     result, steps = _compile_cached(text, PATTERN_STEPS)
     if steps > PATTERN_STEPS:
-        # Only older versions have stored such a pattern. It keeps its meaning.
+        # Only older versions of Quiesce accepted such a costly pattern. It must keep working, so lift the limit.
         result, _ = _compile_cached(text, None)
     if isinstance(result, str):
         raise ValueError(result)  # noqa: TRY004 - the text is wrong, not its type
@@ -43,12 +43,12 @@ def compile_pattern(text: str) -> Pattern:
 
 
 def check_pattern_steps(database: str, patterns: Iterable[str]) -> None:
-    """Check that patterns compile within PATTERN_STEPS together. This takes twice as many steps at most.
+    """Check that compiling all the patterns takes at most PATTERN_STEPS steps. The check takes at most twice that.
 
-    Equal patterns count once. Unsupported ones count too, because an import keeps them.
+    Duplicate patterns count once. Unsupported patterns count too, because an import keeps them.
 
     Raises:
-        InvalidSchemaChange: they take more.
+        InvalidSchemaChange: the limit is exceeded. The error shows the costliest pattern seen so far.
     """
     total_steps = 0
     costliest = (0, "")
@@ -57,15 +57,16 @@ def check_pattern_steps(database: str, patterns: Iterable[str]) -> None:
         total_steps += max(steps, _MIN_STEPS)
         costliest = max(costliest, (steps, text))
         if total_steps > PATTERN_STEPS:
+            costliest_steps, costliest_text = costliest
             raise InvalidSchemaChange(
                 database=database,
                 detail=f"its regular expressions would take more than {PATTERN_STEPS:,} steps to compile, of which "
-                f"{format_short_repr(costliest[1], 60)} takes {costliest[0]:,}. Use fewer or simpler ones",
+                f"{format_short_repr(costliest_text, 60)} takes {costliest_steps:,}. Use fewer or simpler ones",
             )
 
 
 def list_class_patterns(classes: Iterable[ClassDefinition]) -> list[str]:
-    """Return the patterns of the properties of classes."""
+    """Return the patterns of all properties in the given classes."""
     return _list_patterns(declared for owner in classes for declared in owner.properties)
 
 
@@ -88,5 +89,6 @@ def _list_patterns(properties: Iterable[PropertyDefinition]) -> list[str]:
 
 @lru_cache(_CACHED_PATTERNS)
 def _compile_cached(text: str, max_steps: int | None) -> tuple[Pattern | str, int]:
-    # Errors are cached too, because they take as long to find.
+    """Return the compiled pattern or an error message, and the number of steps that compiling took."""
+    # Errors are returned rather than raised so that they are cached too, because they are just as costly to find.
     return build_pattern(text, _AUTOMATON_BYTES, max_steps)

@@ -1,4 +1,4 @@
-"""The database `system`, in which the coordinators store their state. It has one class for each kind of document."""
+"""The `system` database, in which the coordinators store their state. It has one class for each kind of document."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from quiesce.v1.databases_pb2 import (
 )
 
 SYSTEM = "system"
-# The class of the policies, and the property that holds their names. A restore writes these documents, too.
+# The class for backup policies, and its key property. A restore also writes these documents.
 POLICY = "Policy"
 POLICY_KEY = "name"
-# The same for what the cluster remembers about its repositories.
+# The class for what the cluster records about each repository, and its key property.
 PROTECTION = "Protection"
 PROTECTION_KEY = "location"
 # A class without documents. A restore creates it only in a staging cluster.

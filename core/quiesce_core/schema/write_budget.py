@@ -1,10 +1,10 @@
-"""The budget of work for one write or schema change, and the prices of what it does. See docs/decisions/0127.
+"""Limits the work that a single write or schema change can cause on the replicas. See docs/decisions/0127.
 
-A price follows from the request, the schema and the stored records alone. It never depends on a cache, a code path or a
-clock, so all replicas refuse the same writes. The prices are replicated rules: a change needs a new level.
+Each step of a write has a "price" in units of work, which is charged to the write's `WriteBudget`. One unit is at most
+one or two nanoseconds of CPU time. `make test-costly-requests` searches for work that is priced too low.
 
-A unit takes one or two nanoseconds of processor time at most.
-`make test-costly-requests` looks for work whose price is too low.
+A price depends only on the request, the schema and the stored records, never on a cache, a code path or a clock. All
+replicas therefore reject the same writes. For the same reason, changing a price requires a new cluster level.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition,
 from quiesce_core.schema.bodies import MAX_STRUCT_FIELDS, FieldReader
 from quiesce_core.schema.constraints import Constraint
 
+# Most constants below are the price of one occurrence of the thing that they are named after.
 _OPERATION = 15_000
 _REQUEST_BYTE = 10
 _STORED_BYTE = 8
 _TEMPORARY_LINK = 1_500
-# This price bounds memory, not time: the leader holds each outcome until it has sent the answer.
+# This price bounds memory rather than time, because the leader holds each outcome until it has sent the response.
 _REPEATED_RECORD = 2_000
-# A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
+# A class is compiled once per schema version. Every write pays anyway, because a restarted replica must recompile it.
 _CLASS = 150_000
 _DEFINITION_BYTE = 600
 # A field in the decoder that is generated for a class. Its definition may take only a few bytes.
@@ -39,7 +40,7 @@ _ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000
 _MATCHED_CHARACTER = 20
-# The values of a document that is decoded. The price of an operation covers the scalars of a smaller document.
+# Decoding is priced per value. For a document up to this size, _OPERATION already covers the scalar values.
 _SMALL_DOCUMENT_BYTES = 1_024
 _COLLECTION_TYPES = frozenset((list, dict, Raw))
 _VALUE = 40
@@ -51,9 +52,9 @@ _LONG_NUMBER_PART = 4_000
 _RESPELLING_FACTOR = 3
 _KEY = 3_500
 _KEY_FIELD = 1_000
-# In addition, because a key with several fields has no prepared encoder.
+# A surcharge, because composite keys have no precompiled encoder.
 _COMPOSITE_KEY_FIELD = 3_500
-# A unique key is looked up in the store. The price of an operation covers the first lookups.
+# Each unique key is looked up in the store. _OPERATION covers the first _FREE_LOOKUPS lookups.
 _UNIQUE_LOOKUP = 8_000
 _FREE_LOOKUPS = 3
 _KEY_CHARACTER = 8
@@ -66,7 +67,7 @@ _DECIMAL_KEY_TYPES = ("DECIMAL", "ANY")
 _LIST_ITEM = 300
 _MAP_ITEM = 900
 _EXPECTED_KEY_FIELD = 15_000
-# A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
+# Editing a vertex or an edge, or searching it for links, on top of the price of reading it.
 _GRAPH_RECORD = 15_000
 _GRAPH_BYTE = 18
 _MERGED_LINK = 4_000
@@ -74,7 +75,7 @@ _LINK_CHANGE_BYTE = 20
 _CHECKED_VERTEX = 70_000
 # A field of a vertex whose name is looked up among the edge classes.
 _EDGE_LABEL = 1_000
-# The key of a vertex. The price of a field covers a short value.
+# Looking up a vertex by key. The price per field covers a key of up to _SHORT_KEY_BYTES.
 _VERTEX_KEY_FIELD = 8_000
 _SHORT_KEY_BYTES = 48
 # The parts of a definition. Each schema change checks, copies and stores all of them.
@@ -83,7 +84,7 @@ _DEFINED_PROPERTY = 14_000
 _DEFINED_CLASS = 40_000
 _DEFINED_BYTE = 60
 _DEFINED_FOLDED_CHARACTER = 2_000
-# A search through a definition costs this part of its price.
+# Searching a database definition costs the definition's price divided by this number.
 _SEARCH_DIVISOR = 8
 _SEARCHING_CHANGES = ("drop_class", "drop_property", "drop_index", "alter_class", "alter_property")
 _SEARCHED_NAME = 500
@@ -95,12 +96,12 @@ _VALUE_MARKS = bytes.maketrans(b"123456789eE{", b"000000000..[")
 
 
 class WriteBudget:
-    """Adds up the work of one write. The caller pays before it does the work, except for the read of a record.
+    """Adds up the work of one write. Callers pay before doing the work, except that a read is paid afterwards.
 
-    If it is not `enforced`, it only counts. The default `limit` is that of a write.
+    Unless it is `enforced`, the budget only counts. `limit` defaults to WRITE_WORK.
 
     Raises:
-        BatchTooLarge: from each method, as soon as a write with several operations has passed the budget.
+        BatchTooLarge: from the `pay_for_*` methods, as soon as a write with several operations exceeds the limit.
     """
 
     __slots__ = ("_enforced", "_limit", "_operations", "_paid_classes", "_preparation", "spent")
@@ -110,80 +111,83 @@ class WriteBudget:
         self._enforced = enforced
         self._operations = 0
         self._paid_classes: set[ClassPrices] = set()
-        self._preparation = self.spent = 0
+        self._preparation = 0
+        self.spent = 0
 
     @property
     def recurring_work(self) -> int:
-        """The work so far, without the preparation of ordinary classes. Thousands of small writes share that."""
+        """The work so far, minus the ordinary cost of compiling classes, which thousands of small writes share."""
         return self.spent - min(self._preparation, _ORDINARY_PREPARATION)
 
     def pay_for_request(self, operations: int, request_bytes: int) -> None:
-        """Pay for the operations and the bytes of a request. The limits of a request keep this below the budget."""
+        """Pay for a request's operations and bytes. The request size limits keep this within the budget."""
         self._operations += operations
         self.spent += operations * _OPERATION + request_bytes * _REQUEST_BYTE
 
     def pay_for_fill(self, records: int) -> None:
-        """Pay for a fill, in which each record counts as an operation."""
+        """Pay for a bulk `Fill` operation, in which each record counts as an operation."""
         self.pay_for_request(max(records - 1, 0), 0)
 
     def pay_for_class(self, prices: ClassPrices) -> None:
-        """Pay for the preparation of a class, once in each write."""
+        """Pay for compiling a class, once per write."""
         if prices not in self._paid_classes:
             self._paid_classes.add(prices)
             self._preparation += prices.preparation
             self._pay(prices.preparation)
 
     def pay_for_stored_record(self, body_bytes: int) -> None:
-        """Pay for a record that was read, also if an earlier operation has written it."""
+        """Pay for reading a record, even if an earlier operation of the same write produced it."""
         self._pay(body_bytes * _STORED_BYTE)
 
     def pay_for_temporary_links(self, body: bytes) -> None:
-        """Pay for the replacement of temporary ids in a document."""
+        """Pay for replacing the temporary ids in a document."""
         self._pay(body.count(b":-") * _TEMPORARY_LINK)
 
     def pay_for_document(self, body: bytes) -> None:
-        """Pay for the decoding of a document. Characters in strings count as well, because that is much faster."""
+        """Pay for decoding a document. Punctuation inside strings is charged too, because skipping it is slow."""
         if len(body) > _SMALL_DOCUMENT_BYTES:
             self._pay(_price_values(body))
 
     def read_values(self, read_fields: FieldReader, body: bytes) -> tuple[Any, ...]:
-        """Decode the fields that a class needs, and pay for that. A small document pays only if they have items."""
+        """Decode the fields that a class needs, and pay for it. A small document is free if they are all scalars."""
         self.pay_for_document(body)
-        values = read_fields(body)[1]
+        _, values = read_fields(body)
         if len(body) <= _SMALL_DOCUMENT_BYTES and not _COLLECTION_TYPES.isdisjoint(map(type, values)):
             self._pay(_price_values(body))
         return values
 
     def pay_for_respelling(self, name: str, texts: bytes) -> None:
-        """Pay for the comparison of two spellings of a read-only list or map.
+        """Pay for decoding a read-only list or map whose JSON changed, to see whether its value is still equal.
 
         Raises:
             InvalidDocument: this alone exceeds the budget.
         """
         price = _price_values(texts) * _RESPELLING_FACTOR
         if price > self._limit and self._enforced:
-            detail = "it is read-only, and too large to compare item by item. Send its stored text unchanged"
+            detail = "it is read-only, and too large to compare item by item. Send its stored JSON unchanged"
             raise InvalidDocument(where=f"property `{name}`", detail=detail)
         self._pay(price)
 
     def pay_for_comparison(self, values: int) -> None:
-        """Pay for naming the changed fields. That has its own limit, so the change log never causes a refusal here."""
+        """Pay for listing the changed fields in the change log. That has its own limit, so this never raises."""
         self.spent += values * _COMPARED_VALUE
 
     def pay_for_constraints(self, prices: ClassPrices, values: tuple[Any, ...]) -> None:
-        """Pay for the check of a document's values."""
+        """Pay for checking a document's values against its constraints."""
         self._pay(prices.price_constraints(values))
 
     def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored_before: bool) -> None:
-        """Pay for the keys of a record in all indexes of its class. `stored_before`: it has or had these values.
+        """Pay for a record's keys in all indexes of its class.
+
+        Set `stored_before` if the record is or was stored with these values, to apply the limit for stored records.
 
         Raises:
-            InvalidDocument: the record alone has too many keys. The error names it with the text `location`.
+            InvalidDocument: this record alone has too many keys. The error refers to it as `location`.
         """
         limit = STORED_KEYS_WORK if stored_before else RECORD_KEYS_WORK
         price = prices.price_keys(values, limit)
         if price > limit and self._enforced:
-            # Counting so many keys was work, too. It must use up the credit of the user.
+            # Counting the keys was work too, so it must still be charged to the user.
             self.spent += price
             remedy = "Drop some indexes of its class" if stored_before else "Index fewer items, or use fewer indexes"
             raise InvalidDocument(
@@ -192,11 +196,11 @@ class WriteBudget:
         self._pay(price)
 
     def pay_for_free_key(self, index: IndexPlan, key_json: bytes) -> None:
-        """Pay for the expectation that a key is free."""
+        """Pay for checking that a unique key is not in use."""
         self._pay(len(index.fields) * _EXPECTED_KEY_FIELD + len(key_json) * _KEY_DIGIT)
 
     def pay_for_graph_record(self, body_bytes: int, count: int = 1) -> None:
-        """Pay for reading a vertex or an edge, and for one pass over its links. For several, pass their total size."""
+        """Pay for reading `count` vertices or edges of `body_bytes` in total, and for one pass over their links."""
         self._pay(count * _GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))
 
     def pay_for_edge_field_check(self) -> None:
@@ -204,7 +208,7 @@ class WriteBudget:
         self._pay(_CHECKED_VERTEX)
 
     def pay_for_link_change(self, change_bytes: int) -> None:
-        """Pay for the description of added and removed links. This also bounds its size in the change log."""
+        """Pay for recording added and removed links. This also bounds their size in the change log."""
         self._pay(change_bytes * _LINK_CHANGE_BYTE)
 
     def pay_for_unlink(self, links: int) -> None:
@@ -218,13 +222,16 @@ class WriteBudget:
 
     def pay_for_field_comparison(self, bodies: bytes) -> None:
         """Pay for splitting documents into their fields and type entries. The links in a bag are not decoded."""
-        # A link follows a comma directly. A field whose name begins like a link still has a colon after that name.
+        # Count the commas, except those between links (`,"#`). Also count the colons that end a field name, so that a
+        # field whose name looks like a link is still charged.
+        separators = bodies.count(b",") - bodies.count(b',"#')
         name_ends = sum(bodies.count(bytes([before]) + b":") for before in b'" \t\r\n')
-        self._pay((bodies.count(b",") - bodies.count(b',"#') + name_ends) * _COMPARED_VALUE + len(bodies) * _GRAPH_BYTE)
+        self._pay((separators + name_ends) * _COMPARED_VALUE + len(bodies) * _GRAPH_BYTE)
 
     def pay_for_edge_label(self, field_name: str) -> None:
         """Pay for finding out whether a field is named after an edge class."""
-        self._pay(_EDGE_LABEL + (0 if field_name.isascii() else len(field_name) * _FOLDED_CHARACTER))
+        case_folding_price = 0 if field_name.isascii() else len(field_name) * _FOLDED_CHARACTER
+        self._pay(_EDGE_LABEL + case_folding_price)
 
     def pay_for_vertex_keys(self, index: IndexPlan, json_keys: Collection[bytes]) -> None:
         """Pay for finding vertices by their unique keys."""
@@ -232,7 +239,7 @@ class WriteBudget:
         self._pay(len(json_keys) * len(index.fields) * _VERTEX_KEY_FIELD + excess_bytes * _KEY_DIGIT)
 
     def pay_for_schema_changes(self, database: Database, changes: Sequence[SchemaChange]) -> None:
-        """Pay for the changes of a definition, each of which counts as an operation."""
+        """Pay for schema changes, each of which counts as an operation."""
         self._operations += len(changes)
         for change in changes:
             self._pay(_price_schema_change(change))
@@ -240,11 +247,11 @@ class WriteBudget:
             self._pay(searches * (price_definition(database) + self.spent) // _SEARCH_DIVISOR)
 
     def pay_for_search(self, names: int) -> None:
-        """Pay for a search among names or ids of a definition."""
+        """Pay for searching the given number of names or ids in a definition."""
         self._pay(names * _SEARCHED_NAME)
 
     def pay_for_indexing(self, index: IndexPlan, clusters: int, records: int) -> None:
-        """Pay for a pass of an index over stored records, without their bytes and keys."""
+        """Pay for scanning stored records to update an index. Their bytes and keys are paid for separately."""
         self._pay(clusters * (_INDEXED_CLUSTER + _price_key(index)) + records * _INDEXED_RECORD)
 
     def _pay(self, price: int) -> None:
@@ -254,7 +261,7 @@ class WriteBudget:
 
 
 class ClassPrices:
-    """The prices of a class. `definition_bytes` is the size of its definition, with its super-classes and indexes."""
+    """Computes the price, in units of work, of checking and indexing a record of one class."""
 
     def __init__(
         self,
@@ -263,22 +270,34 @@ class ClassPrices:
         constraints: Sequence[Constraint],
         field_positions: Mapping[str, int],
     ) -> None:
+        """Precompute the cost of writing a record of one class, as far as it does not depend on the record's values.
+
+        A "price" is a deterministic estimate of CPU time, which lets all replicas reject the same expensive writes.
+        `definition_bytes` is the size of the class definition, including its superclasses and indexes.
+        `field_positions` maps each field name to its index in the `values` that the other methods receive.
+        """
         decoder_price = min(len(field_positions), MAX_STRUCT_FIELDS) * _DECODER_FIELD
+        # The price of compiling the class, which each write pays once.
         self.preparation = _CLASS + decoder_price + definition_bytes * _DEFINITION_BYTE
         self._field_positions = field_positions
+
         self._constraints_price = sum(
             _DATE_BOUNDS if constraint.has_date_bounds else _CONSTRAINT for constraint in constraints
         )
+        # The fields that are matched against a regexp, which is priced by the length of the value.
         self._matched_positions = [
             field_positions[constraint.name] for constraint in constraints if constraint.pattern is not None
         ]
+
+        # An index on collection items has one key per item, so it is priced for each record.
         self._list_indexes = [index for index in indexes if index.list_fields]
-        # The other indexes have at most one key for each record, so only the length of their values is unknown.
+        # Any other index has at most one key per record, so only the length of the values is unknown.
         single_indexes = [index for index in indexes if not index.list_fields]
         composite_fields = sum(len(index.fields) for index in single_indexes if len(index.fields) > 1)
         self._single_keys_price = sum(map(_price_key, single_indexes)) + composite_fields * _COMPOSITE_KEY_FIELD
         lookups = sum(index.unique for index in single_indexes)
         self._single_keys_price += max(lookups - _FREE_LOOKUPS, 0) * _UNIQUE_LOOKUP
+        # ((position, key field), the number of single-key indexes that use it)
         self._single_fields = Counter(
             (field_positions[name], field)
             for index in single_indexes
@@ -286,10 +305,11 @@ class ClassPrices:
         ).items()
 
     def price_constraints(self, values: tuple[Any, ...]) -> int:
-        """Return the price of the check of a document's values."""
+        """Return the price of checking a document's values."""
         price = self._constraints_price
         for position in self._matched_positions:
-            if type(value := values[position]) is str:
+            value = values[position]
+            if type(value) is str:
                 price += len(value) * _MATCHED_CHARACTER
         return price
 
@@ -305,31 +325,35 @@ class ClassPrices:
         return price
 
     def _price_list_keys(self, index: IndexPlan, values: tuple[Any, ...]) -> int:
-        """Return the price of a record's keys in an index by item. Items that a list repeats count each time."""
+        """Return the price of a record's keys in an index on collection items. Repeated items count each time."""
         price = _price_key(index)
         for name in index.names:
-            if isinstance(value := values[self._field_positions[name]], list | dict):
+            value = values[self._field_positions[name]]
+            if isinstance(value, list | dict):
                 price += len(value) * (_LIST_ITEM if type(value) is list else _MAP_ITEM)
         try:
             columns = list_key_columns(index, values, self._field_positions)
         except InvalidKeyValue:
             return price
+
+        # A column lists the values of one index field, and each combination of values is a key.
         key_count = math.prod(map(len, columns))
         if not 0 < key_count <= MAX_ENTRIES:
-            # No key is made.
+            # No keys will be built.
             return price
         for column, field in zip(columns, index.fields, strict=True):
-            price += key_count // len(column) * sum(_price_key_value(item, field) for item in column)
+            keys_per_item = key_count // len(column)
+            price += keys_per_item * sum(_price_key_value(item, field) for item in column)
         return price + key_count * _price_key(index)
 
 
 def price_repeated_outcome(records: int) -> int:
-    """Return the price of the outcome that a session has kept. Twenty bytes can ask for one with 10,000 records."""
+    """Return the price of resending a session's saved outcome. A 20-byte retry can return 10,000 records."""
     return records * _REPEATED_RECORD
 
 
 def price_definition(database: Database) -> int:
-    """Return the work that the size of a definition adds to each of its changes."""
+    """Return the work that every schema change causes just because of the size of the database definition."""
     return (
         sum(_price_name(cluster.name) for cluster in database.clusters)
         + sum(map(_price_class, database.classes))
@@ -339,14 +363,23 @@ def price_definition(database: Database) -> int:
 
 
 def _price_schema_change(change: SchemaChange) -> int:
-    """A new part costs as much as in the definition, so that one request of a recovery can create all of its kind."""
+    """Charge only what the change adds to `price_definition`.
+
+    A recovery can therefore create all classes, or all indexes, in one request.
+    """
     if change.HasField("create_index"):
         return _price_index(change.create_index)
     if change.HasField("create_class") or change.HasField("alter_class"):
         definition = change.create_class if change.HasField("create_class") else change.alter_class.definition
-        needs_cluster = not (definition.abstract or definition.cluster_ids)
-        return _price_class(definition) + needs_cluster * _price_name(definition.name)
-    return _DEFINED_PROPERTY if change.HasField("create_property") else _price_name(change.create_cluster.name)
+        price = _price_class(definition)
+        if not definition.abstract and not definition.cluster_ids:
+            # The class also gets a new record cluster.
+            price += _price_name(definition.name)
+        return price
+    if change.HasField("create_property"):
+        return _DEFINED_PROPERTY
+    # For any change other than `create_cluster`, the name is empty, which gives the base price.
+    return _price_name(change.create_cluster.name)
 
 
 def _price_class(definition: ClassDefinition) -> int:
@@ -355,7 +388,7 @@ def _price_class(definition: ClassDefinition) -> int:
 
 
 def _price_index(index: IndexDefinition) -> int:
-    # The square keeps an index below 500 fields, because a build compares each of them with each name in a record.
+    # The quadratic term keeps an index below 500 fields, because a build compares each with every key in a record.
     fields_price = len(index.fields) * _DEFINED_NAME + len(index.fields) ** 2 * _KEY
     return _price_name(index.class_name) + fields_price + index.ByteSize() * _DEFINED_BYTE
 
@@ -365,6 +398,7 @@ def _price_name(name: str) -> int:
 
 
 def _price_values(text: bytes) -> int:
+    """Estimate the price of decoding JSON by counting its values, collections, fractions and long numbers."""
     count = text.translate(_VALUE_MARKS).count
     return (
         count(b",") * _VALUE
@@ -383,12 +417,15 @@ def _price_key_field(field: KeyField) -> int:
 
 
 def _price_key_value(value: Any, field: KeyField) -> int:
-    """Return the price of a value's length. The key does not show it: a long number may have a short key."""
+    """Return the length-dependent price of encoding a value. A long number is costly even if its key is short."""
     kind = type(value)
     if kind is str and field.key_type == "BINARY":
         return len(value) * _BASE64_CHARACTER
     if kind is str:
-        return len(value) * (_FOLDED_CHARACTER if field.case_insensitive and not value.isascii() else _KEY_CHARACTER)
+        needs_case_folding = field.case_insensitive and not value.isascii()
+        return len(value) * (_FOLDED_CHARACTER if needs_case_folding else _KEY_CHARACTER)
     if kind is int:
-        return 0 if (bits := value.bit_length()) <= 64 else bits // 3 * _KEY_DIGIT
+        bits = value.bit_length()
+        # A decimal digit is about three bits.
+        return 0 if bits <= 64 else bits // 3 * _KEY_DIGIT
     return len(str(value)) * _KEY_DIGIT if kind is Decimal else 0

@@ -1,4 +1,4 @@
-"""The gRPC server of the daemons, with TLS, authorization and admission control.
+"""The gRPC server that all daemons use, with TLS, authorization and admission control.
 
 Start with `server.py`. No other package creates a gRPC server.
 """

@@ -1,10 +1,10 @@
-"""Who calls, and what the caller may do: the guard of every server that has certificates.
+"""Authentication, authorization and audit logging for gRPC calls.
 
-Each method names the right that it needs in its proto file. A method without one is refused for everybody. Each call
-presents a token. The token of a user is random, and the cluster stores its hash. A daemon signs its own tokens: see
-`signed_tokens.py`.
+Callers identify themselves with a bearer token. A user's token is random, and the cluster stores only its hash. Daemons
+sign their own tokens (see `signed_tokens.py`). `Authorizer` resolves a token to a `Caller`, and `MethodAccess` checks
+that the caller has the right that the method declares in its proto file. A method that declares none is always denied.
 
-A server without certificates has no guard, because anyone who can read its traffic could use the tokens.
+A server without certificates has no authorizer, because anyone who can read its traffic could steal the tokens anyway.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache, cached_property
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import structlog
 from google.protobuf import descriptor_pool
@@ -92,7 +92,7 @@ from quiesce_core.server.calls import Context, format_source
 from quiesce_core.server.shares import CallerClass, Principal
 
 Rights = frozenset[Right.ValueType]
-# Returns the context manager in which the cluster is asked about the token of a call.
+# Returns a context manager that wraps a token lookup in the cluster, to limit the number of concurrent lookups.
 TokenCheckLimit = Callable[[Context], AbstractContextManager[object]]
 
 ALL_RIGHTS: Rights = frozenset(Right.values()) - {RIGHT_UNSPECIFIED}
@@ -109,107 +109,114 @@ ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
     ROLE_PURGER: frozenset({RIGHT_PURGE}),
     ROLE_AUDITOR: frozenset({RIGHT_AUDIT}),
 }
-# A user who is limited to databases cannot use these. The cluster has one backup, one drain lease and one restore drill
-# at a time, and shares would not protect them from a caller who may cancel any backup or delete any policy.
-# The audit log has the names of all databases and users, and a filtered hash chain could not be verified.
+# Users who are restricted to specific databases cannot use these rights. The cluster runs only one backup, drain lease
+# and restore drill at a time, and fair shares cannot protect them from a caller who may cancel any backup or delete any
+# policy. The audit log mentions all databases and users, and its hash chain could not be verified if it were filtered.
 _CLUSTER_RIGHTS = {RIGHT_BACKUP, RIGHT_RETENTION, RIGHT_MEMBERS, RIGHT_PURGE, RIGHT_PROTECTION, RIGHT_AUDIT}
-# Services of gRPC itself, whose proto files are not ours. Health is for probes, which have no token.
+# gRPC's standard services, whose proto files we cannot annotate. Health is public because probes send no token.
 _OTHER_SERVICES = {
     "grpc.health.v1.Health": RIGHT_PUBLIC,
     "grpc.reflection.v1alpha.ServerReflection": RIGHT_CONNECT,
 }
-# Calls with these rights are too many for the audit log, or change nothing.
+# Calls that need these rights are read-only, or too frequent to audit.
 _UNAUDITED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE, RIGHT_MONITOR, RIGHT_COORDINATE, RIGHT_AUDIT}
-# Its right is `read`, but its parts may be writes.
+# This method requires only the `read` right, but its parts may be writes.
 _COMBINE_METHOD = "/quiesce.v1.Records/Combine"
-# The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
+# The rights of unauthenticated callers and applications. Their calls go to a separate audit chain, so that they cannot
+# push administrators' calls out of the log.
 _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
-# An operator needs these to examine and repair a cluster without a majority. For all other calls, a majority must have
-# confirmed the token recently. See docs/decisions/0061.
+# An operator needs these rights to inspect and repair a cluster that has lost its quorum. All other calls require a
+# token that a quorum confirmed recently. See docs/decisions/0061.
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
 _TOKEN_CACHE_SIZE = 1_000
-# A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
+# Bounds how long a signed token keeps working after its certificate authority is removed. The token's own expiry is
+# not enough, because `quiesce init` issues one that is valid for a year.
 _TOKEN_CACHE_TTL_S = 10.0
-# The rights of the callers of open streams are checked again after this time.
+# How often to recheck the rights of callers with open streams.
 REAUTHORIZE_INTERVAL_S = 5.0
-# The event of the lines in the audit log. Only callers with rights can cause them.
+# The event name of audit lines in the daemon's log. Only authorized callers can trigger them.
 AUDIT_EVENT = "audit"
 
 
 @dataclass(frozen=True)
 class Caller:
-    """A user or a daemon, and what it may do. `databases` is empty for all databases."""
+    """An authenticated user or daemon, and its rights. An empty `databases` set allows all databases."""
 
     name: str
     rights: Rights
     databases: frozenset[str] = frozenset()
-    # The user whose recovery or import a daemon runs. It gives no rights. The change log has it in place of `name`.
+    # The user for whom a daemon runs a recovery or import. Grants no rights, but replaces `name` in the change log.
     on_behalf_of: str = ""
 
     @classmethod
     def from_user(cls, user: User) -> Caller:
-        """Return what a user may do."""
+        """Return a caller with the combined rights of a user's roles."""
         rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
         return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases))
 
     @cached_property
     def principal(self) -> Principal:
-        """The owner of this caller's shares. Operators and the role `backup` count as administrators."""
+        """The identity used for admission control. The `operator` and `backup` roles count as administrators."""
         if RIGHT_COORDINATE in self.rights:
             return Principal(CallerClass.DAEMON, self.name)
         is_administrator = RIGHT_BACKUP in self.rights and not self.databases
         return Principal(CallerClass.ADMINISTRATOR if is_administrator else CallerClass.USER, self.name)
 
     def require_right(self, required_right: Right.ValueType) -> None:
-        """Raise NotAllowed if the caller lacks a right, or if the right needs all databases and it has only some."""
+        """Raise NotAllowed unless the caller has a right. Cluster-wide rights also require access to all databases."""
         if required_right not in self.rights:
-            raise NotAllowed(
-                user=self.name,
-                right=f"{format_right(required_right)} (roles with it: {format_roles_with_right(required_right)})",
-            )
+            roles = format_roles_with_right(required_right)
+            raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` (roles that grant it: {roles})")
         if self.databases and required_right in _CLUSTER_RIGHTS:
-            raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in all databases")
+            raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` in all databases")
 
     def can_use_database(self, database: str) -> bool:
-        """Return whether a database is one of those that the caller's rights are for."""
+        """Return whether the caller's rights apply to a database."""
         if database == SYSTEM:
             # The coordinators keep their state there.
             return RIGHT_COORDINATE in self.rights
         return not self.databases or database in self.databases
 
     def authorize_request(self, request: Message, required_right: Right.ValueType) -> None:
-        """Check what a request asks for, beyond the right to call its method.
+        """Check the rights that depend on a request's content, in addition to its method's `required_right`.
 
         Raises:
-            NotAllowed: it is about a database that the caller may not use, or the caller lacks the right.
+            NotAllowed: a right is missing, or the request refers to a database that the caller may not use.
         """
         if isinstance(request, CombineRequest):
-            # Most parts are alike, and one check takes 4 µs.
-            parts = [(kind, getattr(part, kind)) for part in request.parts if (kind := part.WhichOneof("request"))]
-            for (kind, _), part in {(kind, part.database): part for kind, part in parts}.items():
-                self.authorize_request(part, RIGHT_WRITE if kind == "write" else RIGHT_READ)
+            # Check one part per kind and database, because most parts are alike and each check takes 4 µs.
+            distinct_parts = {}
+            for part in request.parts:
+                if kind := part.WhichOneof("request"):
+                    inner_request = getattr(part, kind)
+                    distinct_parts[kind, inner_request.database] = inner_request
+            for (part_kind, _), inner_request in distinct_parts.items():
+                self.authorize_request(inner_request, RIGHT_WRITE if part_kind == "write" else RIGHT_READ)
             return
+
         self.require_right(required_right)
         if isinstance(request, CreateBackupRequest) and request.create_repository:
             self.require_right(RIGHT_PROTECTION)
-        # The result of an assertion tells what the records contain.
+        # The result of a restore drill's assertion reveals record content.
         for assertion in _list_assertions(request):
             self.authorize_request(assertion, RIGHT_READ)
-        # The result of a condition tells what the records contain.
+        # So does the result of a recovery's WHERE condition.
         if isinstance(request, RecoverRequest) and request.selection.where:
             self.require_right(RIGHT_READ)
-        # The caller chooses what a file contains.
+        # Recovering from an uploaded file lets the caller write arbitrary data.
         if isinstance(request, RecoverRequest) and request.upload_id:
             self.require_right(RIGHT_WRITE)
+
+        # For data access, check every field that can hold a database name.
         if isinstance(request, RecoverRequest) or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
             for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target_database")):
                 database = getattr(request, field)
                 if database and not self.can_use_database(database):
-                    raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in database `{database}`")
+                    raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` in database `{database}`")
 
 
 def _list_assertions(request: Message) -> Sequence[Assertion]:
-    """Return the assertions that a request sets."""
+    """Return the restore drill assertions in a request, if any."""
     if isinstance(request, CreatePolicyRequest | UpdatePolicyRequest):
         return request.spec.assertions
     return request.assertions if isinstance(request, RunDrillRequest) else ()
@@ -217,23 +224,23 @@ def _list_assertions(request: Message) -> Sequence[Assertion]:
 
 @cache
 def _find_existing_fields(descriptor: Descriptor, names: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the fields with these names that a kind of message has. A search in each call would take 50 µs."""
+    """Return the subset of `names` that a message type defines. Cached, because the lookup takes 50 µs."""
     return tuple(name for name in names if name in descriptor.fields_by_name)
 
 
 def format_right(required_right: Right.ValueType) -> str:
-    """Return the name of a right as users read it: RIGHT_BACKUP is `backup`."""
+    """Return a right's user-facing name, such as `backup` for RIGHT_BACKUP."""
     return Right.Name(required_right).removeprefix("RIGHT_").lower()
 
 
 def get_required_right(method: str) -> Right.ValueType:
-    """Return the right for a method, given as `/package.Service/Method`. RIGHT_UNSPECIFIED: the method is refused."""
+    """Return the right needed to call `/package.Service/Method`. RIGHT_UNSPECIFIED means that no caller is allowed."""
     service = method.strip("/").partition("/")[0]
     return _OTHER_SERVICES.get(service) or get_method_options(method).Extensions[right]
 
 
 def get_method_options(method: str) -> MethodOptions:
-    """Return the options of a method in its proto file. An unknown method has none."""
+    """Return a method's options from its proto file, or empty options if the method is unknown."""
     try:
         return descriptor_pool.Default().FindMethodByName(method.strip("/").replace("/", ".", 1)).GetOptions()
     except KeyError:
@@ -241,7 +248,7 @@ def get_method_options(method: str) -> MethodOptions:
 
 
 def format_roles_with_right(required_right: Right.ValueType) -> str:
-    """Return the names of the roles that have a right."""
+    """Return a comma-separated list of the roles that grant a right."""
     names = (
         Role.Name(role).removeprefix("ROLE_").lower()
         for role, rights in ROLE_RIGHTS.items()
@@ -250,27 +257,23 @@ def format_roles_with_right(required_right: Right.ValueType) -> str:
     return ", ".join(names) or "none"
 
 
-# The caller of the current call. None: the server has no guard, or the method is for everybody.
+# Who made the current call. None if the server has no authorizer or the method is public.
 CALLER: contextvars.ContextVar[Caller | None] = contextvars.ContextVar("caller", default=None)
-# The entry of the current call for the audit log, if it gets one at its end.
+# The audit entry that will be recorded when the current call finishes, if any.
 _AUDIT_ENTRY: contextvars.ContextVar[AuditEntry | None] = contextvars.ContextVar("audit entry", default=None)
 
 
 def authorize_stream_header(header: Message, required_right: Right.ValueType) -> None:
-    """Check the message that says what a stream of requests is about, and put it into the audit log.
-
-    Raises:
-        NotAllowed: the caller may not do that.
-    """
+    """Authorize the header message of a client stream, and add it to the call's audit entry. Raises NotAllowed."""
     if (entry := _AUDIT_ENTRY.get()) is not None:
         entry.subject.update(describe_request(header))
     authorize_current_caller(header, required_right)
 
 
 def record_started_job(job_id: str) -> None:
-    """Put a job into the audit entry of the current call.
+    """Add a job id to the current call's audit entry.
 
-    The job continues if the caller disconnects. The result of such a call is therefore STARTED, and not CANCELLED.
+    A job keeps running if its caller disconnects, so such a call is recorded as STARTED instead of CANCELLED.
     """
     if (entry := _AUDIT_ENTRY.get()) is not None:
         entry.subject["job_id"] = job_id
@@ -278,68 +281,77 @@ def record_started_job(job_id: str) -> None:
 
 
 def authorize_current_caller(request: Message, required_right: Right.ValueType) -> None:
-    """Check that the caller of the current call may do what a message asks for. Raises NotAllowed."""
+    """Raise NotAllowed unless the current caller may make this request."""
     caller = CALLER.get()
     if caller is not None:
         caller.authorize_request(request, required_right)
 
 
 def require_right(required_right: Right.ValueType) -> None:
-    """Check that the caller of the current call has a right that its effect needs. Raises NotAllowed."""
+    """Raise NotAllowed unless the current caller has a right. For rights that depend on what the call ends up doing."""
     caller = CALLER.get()
     if caller is not None:
         caller.require_right(required_right)
 
 
+class _VerifiedToken(NamedTuple):
+    caller: Caller
+    # When the token must be verified again, in Unix seconds.
+    expires_s: float
+
+
 class Authorizer:
-    """Finds the caller of each call, and refuses calls without the right for them.
+    """Authenticates a server's callers, and periodically rechecks their open streams.
 
     Args:
-        authorities: returns the certificates of the authorities that issue the certificates of daemons.
+        authorities: returns the certificates of the authorities that issue daemon certificates.
 
     Attributes:
-        authenticate_user: returns the user of a token, or raises NotAuthenticated. Its second argument says whether a
-            majority must have confirmed the token recently. Until it is set, only daemons may call.
-        find_cached_user: the same without a question to the cluster. It returns None if one is needed.
+        authenticate_user: resolves a user's token, or raises NotAuthenticated. If its second argument is true, a quorum
+            must have confirmed the token recently. Until this attribute is set, only daemons can authenticate.
+        find_cached_user: like `authenticate_user`, but returns None instead of querying the cluster.
     """
 
     def __init__(self, authorities: Callable[[], bytes]) -> None:
         self._authorities = authorities
-        # The daemon must run it. Until then, it keeps the first entries.
+        # Buffers the first entries until the daemon starts `audit.run`.
         self.audit = AuditTrail()
         self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
         self.find_cached_user: Callable[[str, bool], Caller | None] = lambda _, __: None
-        # The error for users until then.
+        # Builds the error that users get until `authenticate_user` is set.
         self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
-        # Signed tokens that were verified, with the time of their next verification in Unix seconds.
-        self._token_cache: dict[str, tuple[Caller, float]] = {}
+        self._token_cache: dict[str, _VerifiedToken] = {}
         self.streams: set[UserStream] = set()
 
     def list_authority_fingerprints(self) -> list[str]:
-        """Return the fingerprints of the authorities whose certificates have all rights here."""
-        # Imported here, because the library takes time to load.
+        """Return the fingerprints of the authorities whose certificates grant full access to this server."""
+        # Imported lazily, because the cryptography libraries are slow to load.
         from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 
         return compute_authority_fingerprints(self._authorities())
 
     async def reauthorize_streams(self) -> None:
-        """End the streams whose callers have lost the right to them, until cancelled. A stream may last for hours."""
+        """Periodically abort streams whose callers have lost access, since a stream may stay open for hours."""
         while True:
             await asyncio.sleep(REAUTHORIZE_INTERVAL_S)
-            # At the same time, because each one may wait for a majority that does not answer.
+            # Check concurrently, because each check may block on an unreachable quorum.
             await asyncio.gather(*(stream.reauthorize() for stream in [*self.streams]))
 
     async def authenticate_caller(self, context: Context, limit: TokenCheckLimit, *, confirmed: bool) -> Caller:
-        """Return the caller of a call. `confirmed`: a majority must have confirmed a user's token recently.
+        """Identify the caller from the call's bearer token.
+
+        If `confirmed` is set, a quorum must have confirmed a user's token recently. `limit` bounds the number of
+        concurrent lookups for tokens that are not cached.
 
         Raises:
-            NotAuthenticated: there is no valid token.
-            QuiesceError: the server cannot check tokens now. Another node may.
+            NotAuthenticated: the token is missing or invalid.
+            QuiesceError: this server cannot check tokens right now, but another node may be able to.
         """
         token = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
         if not isinstance(token, str) or not token.startswith(BEARER):
-            raise NotAuthenticated(detail="the call has no token")
+            raise NotAuthenticated(detail="no token was provided")
         token = token.removeprefix(BEARER)
+        # Daemons send JSON Web Tokens, which consist of three dot-separated parts.
         if token.count(".") == 2:
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
@@ -351,23 +363,22 @@ class Authorizer:
 
     def _authenticate_daemon(self, token: str) -> Caller:
         cached = self._token_cache.get(token)
-        if cached is None or cached[1] < time.time():
-            # Imported here, because it takes 100 ms, and a server without certificates does not need it.
+        if cached is None or cached.expires_s < time.time():
+            # Imported lazily, because it takes 100 ms and a server without certificates never needs it.
             from quiesce_core.server.signed_tokens import read_token_user, verify_token
 
             name, expires_s = verify_token(token, self._authorities())
             if len(self._token_cache) >= _TOKEN_CACHE_SIZE:
                 self._token_cache.clear()
-            # The same certificate opens the internal port, through which everything can be changed.
-            self._token_cache[token] = cached = (
-                Caller(name, ALL_RIGHTS, on_behalf_of=read_token_user(token)),
-                min(expires_s, time.time() + _TOKEN_CACHE_TTL_S),
-            )
-        return cached[0]
+            # Daemons get all rights, because their certificate already gives full access through the internal port.
+            caller = Caller(name, ALL_RIGHTS, on_behalf_of=read_token_user(token))
+            cached = _VerifiedToken(caller, expires_s=min(expires_s, time.time() + _TOKEN_CACHE_TTL_S))
+            self._token_cache[token] = cached
+        return cached.caller
 
 
 class UserStream:
-    """Context manager for a user's stream. If the user loses the right, it raises the error of `authorize_call`."""
+    """A context manager around a user's streaming call. If the user loses access, it aborts the block with an error."""
 
     def __init__(self, access: MethodAccess, context: Context, caller: Caller, streams: set[UserStream]) -> None:
         self._access = access
@@ -386,32 +397,35 @@ class UserStream:
         if self._auth_error is not None and error_type is asyncio.CancelledError:
             self._task.uncancel()
             with wrap_errors_after_change(
-                "The operation has begun, and may take effect", has_changed=self._access.is_mutating
+                "The operation had already started and may still take effect", has_changed=self._access.is_mutating
             ):
                 raise self._auth_error from None
 
     async def reauthorize(self) -> None:
-        """End the stream if its user has lost the right to it, or if that was unknown for STREAM_GRACE_S."""
+        """Abort the stream if its user has lost access, or if access could not be verified for STREAM_GRACE_S.
+
+        Losing access to any database counts, even if the user may still call the method.
+        """
         clock = self._task.get_loop().time
         try:
             await self._access.authorize_call(self._context)
         except QuiesceError as error:
-            # Other errors mean that the cluster does not answer now. It may have revoked the token, but more often it
-            # applies a long schema change.
+            is_denied = isinstance(error, NotAuthenticated | NotAllowed)
+            # Any other error means that the cluster is not responding. The token may have been revoked, but usually
+            # the cluster is just applying a long schema change, so allow a grace period.
             is_overdue = self._access.needs_confirmed_token and clock() - self._authorized_at_s > STREAM_GRACE_S
-            if isinstance(error, NotAuthenticated | NotAllowed) or is_overdue:
+            if is_denied or is_overdue:
                 self._abort_stream(error)
         else:
             self._authorized_at_s = clock()
             caller = CALLER.get()
-            previous_databases = self._caller.databases
-            # An empty set stands for all databases.
-            if (
-                caller is not None
-                and caller.databases
-                and not (previous_databases and previous_databases <= caller.databases)
-            ):
-                self._abort_stream(NotAllowed(user=caller.name, right="to use the same databases as before"))
+            # An empty set allows all databases.
+            if caller is None or not caller.databases:
+                return
+            was_unrestricted = not self._caller.databases
+            lost_databases = self._caller.databases - caller.databases
+            if was_unrestricted or lost_databases:
+                self._abort_stream(NotAllowed(user=caller.name, right="for every database that it could use before"))
 
     def _abort_stream(self, error: QuiesceError) -> None:
         if self in self._streams:
@@ -421,9 +435,10 @@ class UserStream:
 
 
 class MethodAccess:
-    """Applies the guard of a server to one method. Without a guard, everybody may call it.
+    """Enforces authorization and audit logging for one method. If `authorizer` is None, all calls are allowed.
 
-    `required_right` is for a kind of request that needs more than the right of its method. `method` names the kind.
+    Pass `required_right` for a kind of request that needs more than its method's declared right. In that case,
+    `method` is a label for that kind of request.
     """
 
     def __init__(
@@ -436,26 +451,27 @@ class MethodAccess:
         self.is_public = self._required_right == RIGHT_PUBLIC
         options = get_method_options(method).Extensions
         self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and not options[repairs_cluster]
-        self._audit_rule = options[audit_rule] or (
-            AUDIT_RULE_NEVER if self._required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL
-        )
+        default_rule = AUDIT_RULE_NEVER if self._required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL
+        self._audit_rule = options[audit_rule] or default_rule
 
     @property
     def exists(self) -> bool:
-        """Whether the protocol has this method."""
+        """Whether the protocol defines this method."""
         return self._required_right != RIGHT_UNSPECIFIED
 
     @property
     def is_mutating(self) -> bool:
-        """Whether a call of this method may change something."""
+        """Whether this method can modify state."""
         return self._required_right not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE_METHOD
 
     async def authorize_call(self, context: Context, limit: TokenCheckLimit = nullcontext) -> Caller | None:
-        """Find the caller, and check its right, before the request is read. None: there is no guard, or no need for it.
+        """Authenticate the caller and check the method's right, before the request is read. Sets `CALLER`.
+
+        Return the caller, or None if the method is public or the server has no authorizer.
 
         Raises:
-            NotAuthenticated: there is no valid token.
-            NotAllowed: the caller lacks the right.
+            NotAuthenticated: the token is missing or invalid.
+            NotAllowed: the caller does not have the required right.
         """
         if self._authorizer is None or self.is_public:
             return None
@@ -469,15 +485,15 @@ class MethodAccess:
         return caller
 
     def track_stream(self, context: Context) -> AbstractContextManager[None]:
-        """Return the context manager for a call that streams and was admitted."""
+        """Return a context manager that keeps rechecking the caller's rights while an admitted stream is open."""
         caller = CALLER.get()
-        # A daemon's certificate opens everything anyway, and the token in its call expires after some minutes.
+        # Daemons are exempt: their certificate grants full access anyway, and their tokens expire within minutes.
         if self._authorizer is None or caller is None or RIGHT_COORDINATE in caller.rights:
             return nullcontext()
         return UserStream(self, context, caller, self._authorizer.streams)
 
     def authorize_request(self, request: Message, context: Context) -> None:
-        """Check what the request asks for. Raises NotAllowed."""
+        """Check the rights that depend on the request's content, and log a denial. Raises NotAllowed."""
         try:
             authorize_current_caller(request, self._required_right)
         except NotAllowed as error:
@@ -496,7 +512,7 @@ class MethodAccess:
         return AuditEntry(user=user, source=format_source(context), call=call, subject=subject, count=1)
 
     def wrap_with_audit(self, handler: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a handler that also writes each call to the audit log, if such calls belong there."""
+        """Wrap a unary or streaming handler so that its calls are audited, if the method's audit rule requires it."""
         if self._authorizer is None or self._audit_rule == AUDIT_RULE_NEVER:
             return handler
         audit = self._authorizer.audit
@@ -518,48 +534,67 @@ class MethodAccess:
 
     @contextmanager
     def _audit_call(self, audit: AuditTrail, request: Any, context: Context) -> Iterator[None]:
+        """Record the call that runs inside the block in the audit log.
+
+        Bulk reads and exports are recorded when they start, and other calls when they finish, with their result.
+        """
         caller = CALLER.get()
-        is_stream = not isinstance(request, Message)
-        # Now, because the handler may change the request, and a cancelled call has no address.
-        entry = self._build_audit_entry(
-            context, "" if caller is None else caller.name, None if is_stream else describe_request(request)
-        )
+        # Build the entry up front, because the handler may modify the request, and a cancelled call has no address.
+        user = "" if caller is None else caller.name
+        subject = describe_request(request) if isinstance(request, Message) else None
+        entry = self._build_audit_entry(context, user, subject)
         if self._audit_rule in (AUDIT_RULE_BULK_READ, AUDIT_RULE_EXPORT):
-            # The coordinators read their own state all the time. Each export gets an entry.
-            is_export = "whole_database" in entry.subject or self._audit_rule == AUDIT_RULE_EXPORT
-            if entry.subject.get("database") != SYSTEM and (is_export or audit.note_first_of_its_kind(entry)):
-                entry.result = "STARTED"
-                self._record_call(audit, entry, AUDIT_CHAIN_ACCESS)
+            # Skip the system database, because coordinators read their own state constantly.
+            if entry.subject.get("database") != SYSTEM:
+                is_export = "whole_database" in entry.subject or self._audit_rule == AUDIT_RULE_EXPORT
+                # Every export is recorded, but repeated reads are deduplicated.
+                if is_export or audit.register_if_new(entry):
+                    entry.result = "STARTED"
+                    self._record_call(audit, entry, AUDIT_CHAIN_ACCESS)
             yield
             return
+
         _AUDIT_ENTRY.set(entry)
-        is_administrative = self._required_right not in _UNPRIVILEGED_RIGHTS or (
-            caller is not None and RIGHT_USERS in caller.rights
-        )
+        # This result remains if the block exits without success or a QuiesceError. A handler that starts a job
+        # changes it to STARTED through `_AUDIT_ENTRY`, because the job outlives the call.
         entry.result = "CANCELLED"
         failure = None
         try:
             yield
             entry.result = "OK"
-            # A log-in has no caller.
+            # A login has no authenticated caller, so take the user name from its request.
             entry.user = entry.user or entry.subject.get("name", "")
         except QuiesceError as error:
-            # The job of this call continues on the next leader.
-            if not (entry.result == "STARTED" and isinstance(error, CoordinatorNotLeader | JobTakenOver)):
+            continues_on_new_leader = entry.result == "STARTED" and isinstance(
+                error, CoordinatorNotLeader | JobTakenOver
+            )
+            if not continues_on_new_leader:
                 entry.result = error.reason
                 failure = error
             raise
         finally:
-            if entry.user and not (failure is not None and denies_change(failure)):
-                self._record_call(audit, entry, AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS)
+            self._record_outcome(audit, entry, caller, failure)
+
+    def _record_outcome(
+        self, audit: AuditTrail, entry: AuditEntry, caller: Caller | None, failure: QuiesceError | None
+    ) -> None:
+        """Give a finished call its own audit entry if it may have taken effect. Otherwise, count it as a refusal."""
+        had_no_effect = failure is not None and denies_change(failure)
+        if entry.user and not had_no_effect:
+            manages_users = caller is not None and RIGHT_USERS in caller.rights
+            is_administrative = manages_users or self._required_right not in _UNPRIVILEGED_RIGHTS
+            self._record_call(audit, entry, AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS)
+            return
+        if isinstance(failure, NotLeader | NoLeader | CoordinatorNotLeader):
             # A redirected or forwarded call is recorded by the daemon that runs it.
-            elif not isinstance(failure, NotLeader | NoLeader | CoordinatorNotLeader):
-                # Lines with the event AUDIT_EVENT are never dropped. So strangers must not be able to cause them.
-                self._log_entry("call refused", entry)
-                audit.count_refusal(entry)
+            return
+        # Do not use AUDIT_EVENT here. It bypasses the log's rate limit, so unauthenticated callers could flood the log.
+        self._log_entry("call refused", entry)
+        audit.count_refusal(entry)
 
     def _record_call(self, audit: AuditTrail, entry: AuditEntry, chain: AuditChain.ValueType) -> None:
-        entry.chain, entry.time_ms = chain, clock_ms()
+        entry.chain = chain
+        entry.time_ms = clock_ms()
         self._log_entry(AUDIT_EVENT, entry)
         audit.add(entry)
 
@@ -575,5 +610,5 @@ class MethodAccess:
 
 
 def hash_token(token: str) -> str:
-    """Return the hash of a user's token, which is all that the cluster stores. The token's id is its beginning."""
+    """Return the hash of a user's token, which is all that the cluster stores. The token id is a prefix of the hash."""
     return hashlib.sha256(token.encode()).hexdigest()

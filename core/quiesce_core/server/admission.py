@@ -1,16 +1,16 @@
-"""The path of every gRPC call, from its arrival to its answer: who calls, a slot, the request, the handler.
+"""Admission control: the checks that every gRPC call passes before its handler runs. `Intake` applies them.
 
-gRPC reads a whole request before it calls the handler. A limit in the handler is therefore too late: the large batches
-of a thousand callers are in memory by then. So the intake registers every handler as a streaming handler, which makes
-no difference on the wire. Each check comes before the work that it limits:
+gRPC normally reads a whole request before it calls the handler. A limit inside the handler would come too late, because
+large batches from a thousand callers could already be in memory. The intake therefore registers every handler as
+client-streaming, which looks the same on the wire, and runs each check before the work that it limits:
 
-1. The token and the right of the caller (`access.py`). They give the principal.
-2. A slot in the principal's share of the calls (`shares.py`).
-3. A slot in which the request is read (`receiving.py`).
-4. The size of the request and the number of its elements. Only then is it parsed.
+1. Authenticate and authorize the caller (`access.py`). This yields the principal that resources are charged to.
+2. Acquire a call slot from the principal's fair share (`shares.py`).
+3. Acquire a receive slot, and read the request (`receiving.py`).
+4. Check the request's size and element count, and only then parse it.
 
-Handlers raise QuiesceErrors, and the intake sends them. Callers say how large an answer may be. By default, gRPC
-clients accept 4 MiB. `paginate` fits a list into that.
+The intake also converts a handler's QuiesceError to a gRPC status, and enforces the caller's maximum response size,
+which is 4 MiB by default in gRPC clients. Handlers use `paginate` to fit a list into that limit.
 """
 
 from __future__ import annotations
@@ -67,23 +67,25 @@ from quiesce_core.server.shares import (
 
 AdmissionCheck = Callable[[Context], None] | None
 Item = TypeVar("Item", bound=Message)
-# Smaller messages are not counted, because those of all open calls together take no more memory than a few large ones.
+# Smaller messages are not charged to a pool. Even one per open call takes no more memory than a few large messages.
 _SMALL_MESSAGE_BYTES = 32 << 10
-# The number of methods whose handlers are cached. A service that refuses every call accepts any name of a method.
+# The cache must be bounded, because a catch-all service that refuses every call matches any method name.
 _HANDLER_CACHE_SIZE = 1_000
-# A stream of answers ends if its caller reads nothing for this time.
+# A response stream is aborted if the caller reads nothing for this long.
 STALL_S = 60.0
 _IDLE_POLL_S = 0.01
-# The first bytes of gzip and of deflate. As a tag, they are invalid, or mean field 15, which no request begins with.
+# An allowance for the tag and length prefix of one protobuf field.
+_FIELD_OVERHEAD_BYTES = 5
+# The magic bytes of gzip and deflate. As protobuf tags, they are invalid or mean field 15, which starts no request.
 _COMPRESSED_PREFIXES = (b"\x1f\x8b", b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda")
 _clock = time.monotonic
 
 
 class ServerPools:
-    """The pools that all services of a gRPC server share."""
+    """The resource pools shared by all services of a gRPC server."""
 
     def __init__(self, admission: AdmissionController) -> None:
-        self.token_checks = admission.create_pool("token_checks", TOKEN_CHECKS, stranger_share=1)
+        self.token_checks = admission.create_pool("token_checks", TOKEN_CHECKS, unauthenticated_share=1)
         self.reader = RequestReader(admission)
         self.request_streams = admission.create_pool("request_streams", REQUEST_STREAMS)
         self.request_bytes = admission.create_pool("request_bytes", OPEN_REQUESTS_BYTES)
@@ -91,30 +93,31 @@ class ServerPools:
 
 
 ErrorTranslator = Callable[[QuiesceError], Awaitable[QuiesceError]]
-# Runs before a handler. It may complete the request, or refuse it with an error.
+# Runs before a handler. It may fill in fields of the request, or reject it by raising an error.
 RequestHook = Callable[[Any], Awaitable[None]]
 HandlerWrapper = Callable[[str, Callable[..., Any]], Callable[..., Any]]
 
 
 class Intake:
-    """Add servicers to an intake instead of the server, so that their calls are admitted.
+    """Applies admission control to gRPC services. Register servicers with an intake instead of with the server.
+
+    Methods are identified by their full name, `/package.Service/Method`.
 
     Args:
-        server: the server that gets the handlers.
-        pools: the other pools of the server.
-        calls: the open calls of these services. A call stays open until its caller has received the answer.
-        authorizer: checks who calls. None: everybody may call everything.
-        admit: functions by the full name of a method, `/package.Service/Method`. They are called before the request is
-            read, and raise an error if the method would refuse it anyway.
-        packed: the full names of the methods whose handlers return serialized answers.
-        latencies: by the full name of a method, where the time is recorded that callers have waited. It counts
-            from the arrival of the call until its first answer, or until the caller gave up or the deadline passed.
-        requests: counts the calls for the metrics.
-        translate_error: returns the error that the caller gets instead of the one that was raised.
+        server: the server that the wrapped handlers are registered with.
+        pools: the server-wide resource pools.
+        calls: limits the open calls to these services. A call stays open until the caller has received the response.
+        authorizer: authenticates callers. If None, all calls are allowed.
+        admit: per-method checks that run before the request is read, to reject calls that would fail anyway.
+        packed: the methods whose handlers return already serialized responses.
+        latencies: where to record each method's latency, measured from the call's arrival until its first response,
+            its cancellation or its deadline.
+        requests: counts calls for the metrics.
+        translate_error: maps a raised error to the error that is sent to the caller.
 
     Attributes:
-        wrap_handler: gets the full name of each method and its handler, and returns the handler for admitted calls.
-        hook_builders: each gets the full name of a method, and returns the hook for its requests, if it has one.
+        wrap_handler: takes a method name and its handler, and returns the handler to use for admitted calls.
+        hook_builders: functions that take a method name, and return a request hook for it or None.
     """
 
     def __init__(
@@ -130,6 +133,11 @@ class Intake:
         requests: RequestCounts | None = None,
         translate_error: ErrorTranslator | None = None,
     ) -> None:
+        """Set up admission control for a group of services on `server`. `calls` limits their open calls.
+
+        `admit` (checks that run before a request is read), `packed` (methods that return serialized responses) and
+        `latencies` are all keyed by full method name.
+        """
         self._server = server
         self._pools = pools
         self.calls = calls
@@ -139,7 +147,10 @@ class Intake:
         self._latencies = dict(latencies or {})
         self._requests = requests or RequestCounts()
         self._translate_error = translate_error
+
+        # Extension point: (method name, handler) -> the handler to use for admitted calls.
         self.wrap_handler: HandlerWrapper = lambda _, handler: handler
+        # Extension point: each takes a method name, and returns a hook for that method's requests, or None.
         self.hook_builders: list[Callable[[str], RequestHook | None]] = []
 
     @property
@@ -148,34 +159,40 @@ class Intake:
         return cast("grpc.aio.Server", self)
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Add handlers. Generated code calls this."""
+        """Register a service's handlers behind the admission checks. Called by generated code."""
         self._server.add_generic_rpc_handlers(tuple(_LimitedHandlers(self, handler) for handler in handlers))
 
     def add_registered_method_handlers(self, service: str, handlers: Any) -> None:
-        """Do nothing, as an asynchronous server does. Generated code calls this."""
+        """Do nothing, like `grpc.aio.Server`. Called by generated code."""
 
     async def wait_until_idle(self, timeout_s: float) -> bool:
-        """Wait until no call is open. Return False if one still is after `timeout_s` seconds."""
+        """Wait until all calls have finished. Return False on timeout."""
         deadline_s = _clock() + timeout_s
         while self.calls.used and _clock() < deadline_s:  # noqa: ASYNC110 - a daemon waits for this once, when it stops
             await asyncio.sleep(_IDLE_POLL_S)
         return not self.calls.used
 
     def wrap_with_limits(self, method: str, handler: Any) -> Any:
-        """Return the handler of a method behind the limits."""
+        """Wrap a method's gRPC handler in the server's middleware.
+
+        From the outside in, the layers are metrics, admission control, `wrap_handler`, auditing, and request hooks.
+        The result is always a client-streaming handler, so that gRPC does not read a request before it is admitted.
+        """
         access = MethodAccess(self._authorizer, method)
         admit = self._admission_checks.get(method)
         parse = make_bounded_parser(method, handler.request_deserializer)
         serializers: dict[str, Any] = {
-            # The intake reads a single request itself, and needs its size.
+            # For a unary request, also return its size, so that its memory can be charged to the caller.
             "request_deserializer": parse if handler.request_streaming else lambda data: (parse(data), len(data)),
             "response_serializer": None if method in self._packed_methods else handler.response_serializer,
         }
+
         call = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         for build_hook in reversed(self.hook_builders):
             if hook := build_hook(method):
                 call = _wrap_with_hook(call, hook)
         call = self.wrap_handler(method, access.wrap_with_audit(call))
+
         counts = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
         if handler.unary_unary is not None:
             unary = counts.wrap_with_metrics(self._wrap_unary_handler(call, access, admit), self._latencies.get(method))
@@ -189,27 +206,34 @@ class Intake:
             return grpc.stream_unary_rpc_method_handler(streamed, **serializers)
         return grpc.stream_stream_rpc_method_handler(streamed, **serializers)
 
-    # The handlers below release the request and the answer before they send an error, because the caller may be slow to
-    # receive it.
+    # The wrappers below drop their references to the request and response before sending an error, so that a caller
+    # that is slow to receive the error does not pin that memory.
 
     def _wrap_unary_handler(
         self, handler: Callable[[Any, Context], Any], access: MethodAccess, admit: AdmissionCheck
     ) -> Callable[..., Any]:
+        """Return a handler that admits a call, reads its request, runs `handler`, and enforces the response limit.
+
+        A QuiesceError from any step is sent to the caller as a gRPC status.
+        """
+
         async def handle_unary_call(_: object, context: Context) -> Any:
             request = response = slot = None
             try:
                 slot = await self._admit_call(context, access, self.calls)
                 request = await self._read_request(context, access, admit, slot)
-                # The handler may change the request.
+                # Read the limit first, because the handler may modify the request.
                 limit = get_max_response_bytes(request)
                 response = await handler(request, context)
-                _hold_message(self._pools.response_bytes, context, _check_response_size(response, limit))
+                size_bytes = _check_response_size(response, limit)
+                _reserve_message_memory(self._pools.response_bytes, context, size_bytes)
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             else:
                 return response
             finally:
-                _release_if_stranger(slot)
+                _release_if_unauthenticated(slot)
+            # Free the messages before the error is sent.
             request = response = None
             return await abort_call(context, status)
 
@@ -218,7 +242,12 @@ class Intake:
     def _wrap_server_stream_handler(
         self, handler: Callable[[Any, Context], Any], access: MethodAccess, admit: AdmissionCheck
     ) -> Callable[..., Any]:
-        # Such a stream may last for hours. A change is never evicted, because its error says that nothing was applied.
+        """Return a handler that admits a call, reads its request, and streams the responses from `handler`.
+
+        A stream may stay open for hours, so the caller's rights are rechecked while it runs, and a read-only stream can
+        be evicted in favor of another caller. A QuiesceError is sent to the caller as a gRPC status.
+        """
+        # Never evict a mutating call, because the eviction error tells the client that nothing was applied.
         is_evictable = access.is_public or not access.is_mutating
 
         async def handle_server_stream(_: object, context: Context) -> None:
@@ -235,7 +264,8 @@ class Intake:
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             finally:
-                _release_if_stranger(slot)
+                _release_if_unauthenticated(slot)
+            # Free the handler's generator before the error is sent.
             del responses
             await abort_call(context, status)
 
@@ -244,7 +274,10 @@ class Intake:
     def _wrap_client_stream_handler(
         self, handler: Callable[[Any, Context], Any], access: MethodAccess
     ) -> Callable[..., Any]:
-        """These calls have a small pool of their own, because each may have a message in flight for any time."""
+        """Return a handler that admits a client-streaming call, and sends any QuiesceError as a gRPC status.
+
+        These calls use a small separate pool, because each one can keep a message in flight indefinitely.
+        """
 
         async def handle_client_stream(requests: Any, context: Context) -> Any:
             try:
@@ -264,7 +297,7 @@ class Intake:
         return await self._translate_error(error) if self._translate_error else error
 
     async def _admit_call(self, context: Context, access: MethodAccess, pool: Pool) -> Slot:
-        """Find the principal of a call, and return its slot. The slot is released when the call has ended.
+        """Authorize a call, set `PRINCIPAL`, and acquire a slot that is released when the call finishes.
 
         Raises:
             NotAuthenticated, NotAllowed: the caller may not call the method.
@@ -282,18 +315,20 @@ class Intake:
 
     @contextmanager
     def _limit_token_check(self, context: Context) -> Iterator[None]:
-        """Count a call as that of a stranger while the cluster is asked about its token."""
-        stranger = Principal.from_address(get_peer_host(context))
-        with self._pools.token_checks.acquire(stranger, connection=context.peer()) as slot, EvictableBlock(slot):
+        """Hold a token-check slot during a token lookup. The user is not known yet, so charge the source address."""
+        principal = Principal.from_address(get_peer_host(context))
+        with self._pools.token_checks.acquire(principal, connection=context.peer()) as slot, EvictableBlock(slot):
             yield
 
     async def _read_request(self, context: Context, access: MethodAccess, admit: AdmissionCheck, slot: Slot) -> Any:
-        """Return the request of an admitted call. Until it has arrived, the call can be evicted.
+        """Read and authorize an admitted call's request, and charge its memory to the caller.
+
+        The call's `slot` can be evicted until the request has arrived. `admit` is an optional check that runs first.
 
         Raises:
-            QuiesceError: the principal has used up its share, or `admit` refuses the call.
+            QuiesceError: the caller has used up its share, or `admit` rejected the call.
             NotAllowed: the caller may call the method, but not with this request.
-            InvalidRequest: the call has no request.
+            InvalidRequest: the client sent no request.
         """
         if admit is not None:
             admit(context)
@@ -301,50 +336,53 @@ class Intake:
             message = await self._pools.reader.read_request(context, call)
         if message is grpc.aio.EOF:
             # If the request was too large, gRPC has already reported that.
-            raise InvalidRequest(detail="the call has no request message")
+            raise InvalidRequest(detail="the client sent no request message")
+
         request, size_bytes = message
         access.authorize_request(request, context)
         if not is_client_request(request):
+            # This is a coordinator accessing its own state, which does not count towards client latency.
             IS_CLIENT_CALL.set(False)
             if slot.principal == SOLE_USER:
-                # Also without certificates, an application that leaks views must not stop the coordinator.
+                # Without certificates, all callers share one principal. Give the coordinator a separate one, so that
+                # an application that leaks views cannot starve it.
                 PRINCIPAL.set(OWN_WORK)
-        _hold_message(self._pools.request_bytes, context, size_bytes)
+        _reserve_message_memory(self._pools.request_bytes, context, size_bytes)
         return request
 
 
 def _wrap_with_hook(handler: Callable[..., Any], hook: RequestHook) -> Callable[..., Any]:
-    async def answer_stream(request: Any, context: Context) -> AsyncGenerator[Any]:
+    async def handle_stream(request: Any, context: Context) -> AsyncGenerator[Any]:
         await hook(request)
         async with aclosing(handler(request, context)) as responses:
             async for response in responses:
                 yield response
 
-    async def answer_unary(request: Any, context: Context) -> Any:
+    async def handle_unary(request: Any, context: Context) -> Any:
         await hook(request)
         return await handler(request, context)
 
-    return answer_stream if inspect.isasyncgenfunction(handler) else answer_unary
+    return handle_stream if inspect.isasyncgenfunction(handler) else handle_unary
 
 
-def _hold_message(pool: Pool, context: Context, size_bytes: int) -> None:
-    """Count the memory of a large message until its call has ended. Raises the error of the pool."""
+def _reserve_message_memory(pool: Pool, context: Context, size_bytes: int) -> None:
+    """Charge a large message to the current principal until the call finishes. Raises if that exceeds its share."""
     if size_bytes > _SMALL_MESSAGE_BYTES:
         context.add_done_callback(cast("Any", pool.acquire(PRINCIPAL.get(), size_bytes).release))
 
 
-def _release_if_stranger(slot: Slot | None) -> None:
-    """Do not wait until a stranger has read its small answer: it could refuse to, and keep the slot for ever."""
-    if slot is not None and slot.principal.caller_class == CallerClass.STRANGER:
+def _release_if_unauthenticated(slot: Slot | None) -> None:
+    """Release an unauthenticated caller's slot early, or it could keep the slot by never reading its small response."""
+    if slot is not None and slot.principal.caller_class == CallerClass.UNAUTHENTICATED:
         slot.release()
 
 
 async def _send_responses(context: Context, responses: Any, max_bytes: int) -> None:
-    """Send the answers of a generator. A handler that is no generator has sent them itself when it ends.
+    """Send the responses from an async generator, or await a coroutine handler that writes its own responses.
 
     Raises:
-        MaxResponseBytesExceeded: an answer of the generator has more than `max_bytes` bytes.
-        DeadlineExceeded: the caller has read nothing for STALL_S seconds.
+        MaxResponseBytesExceeded: a response from the generator exceeds `max_bytes`.
+        DeadlineExceeded: the caller read nothing for STALL_S seconds.
     """
     if inspect.isasyncgen(responses):
         async with aclosing(responses):
@@ -354,13 +392,13 @@ async def _send_responses(context: Context, responses: Any, max_bytes: int) -> N
                     async with asyncio.timeout(STALL_S):
                         await context.write(response)
                 except TimeoutError:
-                    raise DeadlineExceeded(operation="Sending an answer", seconds=f"{STALL_S:g}") from None
+                    raise DeadlineExceeded(operation="Sending a response", seconds=f"{STALL_S:g}") from None
     else:
         await responses
 
 
 def _check_response_size(response: Any, max_bytes: int) -> int:
-    """Return the size of an answer. Raises MaxResponseBytesExceeded if it is larger than its caller accepts."""
+    """Return a response's size in bytes. Raises MaxResponseBytesExceeded if it exceeds `max_bytes`."""
     size: int = response.ByteSize()
     if size > max_bytes:
         raise reasons.max_response_bytes_exceeded(limit=max_bytes)
@@ -368,36 +406,38 @@ def _check_response_size(response: Any, max_bytes: int) -> int:
 
 
 class PagedRequest(Protocol):
-    """A request for a list."""
+    """A request for one page of a list."""
 
     max_response_bytes: int
     page_token: str
 
 
 def get_max_response_bytes(request: object) -> int:
-    """Return the maximum size of each message that answers a request, in bytes."""
+    """Return the size limit for each response message to a request, in bytes."""
     return min(getattr(request, "max_response_bytes", 0) or RESPONSE_BYTES, MESSAGE_BYTES)
 
 
 def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[Item], str]) -> tuple[list[Item], str]:
-    """Return the items that fit into one response, and the `next_page_token`.
+    """Return the next page of items that fits in one response, and the `next_page_token`, which is "" at the end.
 
-    The token is the name of the last item. So each name must be unique, and the order must not change between requests.
+    The token is the name of the page's last item, so names must be unique and the order must be stable across requests.
 
     Raises:
-        InvalidRequest: the request continues after an item that does not exist.
-        MaxResponseBytesExceeded: the next item alone is too large.
+        InvalidRequest: the page token does not match any item.
+        MaxResponseBytesExceeded: the next item is too large even on its own.
     """
     remaining = iter(items)
+    # The search also advances `remaining` past the previous page.
     if request.page_token and all(get_name(item) != request.page_token for item in remaining):
         raise InvalidRequest(detail="`page_token` is not valid, or its item was deleted; request the first page again")
+
     limit = get_max_response_bytes(request)
     size = 0
     page_items: list[Item] = []
     for item in remaining:
-        # Each item has a tag and a length of up to 5 bytes. The token may follow.
-        size += item.ByteSize() + 5
-        if size + len(get_name(item).encode()) + 5 > limit:
+        size += item.ByteSize() + _FIELD_OVERHEAD_BYTES
+        token_bytes = len(get_name(item).encode()) + _FIELD_OVERHEAD_BYTES
+        if size + token_bytes > limit:
             if not page_items:
                 raise reasons.max_response_bytes_exceeded(limit=limit)
             return page_items, get_name(page_items[-1])
@@ -406,7 +446,7 @@ def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[I
 
 
 class _LimitedHandlers(grpc.GenericRpcHandler):
-    """Puts the handlers of a service behind an intake."""
+    """Wraps each of a service's handlers with an intake's checks on first use."""
 
     def __init__(self, intake: Intake, handlers: grpc.GenericRpcHandler) -> None:
         self._intake = intake
@@ -419,7 +459,7 @@ class _LimitedHandlers(grpc.GenericRpcHandler):
         if limited_handler is None:
             handler: Any = self._handlers.service(handler_call_details)
             if handler is None:
-                # Do not cache this, because callers can invent any number of names.
+                # Do not cache misses, because callers can send any number of made-up method names.
                 return None
             limited_handler = self._intake.wrap_with_limits(method, handler)
             if len(self._cache) < _HANDLER_CACHE_SIZE:
@@ -428,31 +468,35 @@ class _LimitedHandlers(grpc.GenericRpcHandler):
 
 
 def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Callable[[bytes], Any]:
-    """Return a parser that checks the size of a request and then calls `parse`, the parser of the method.
+    """Wrap a method's request deserializer, `parse`, with limits that protect the server's memory.
 
-    It raises RequestTooLarge, or InvalidRequest if the bytes are not a valid request.
+    The returned parser raises RequestTooLarge if a request has too many bytes or elements, or an overlong string. It
+    raises InvalidRequest if the request is compressed or malformed.
     """
     limit = REQUEST_BYTES_BY_METHOD.get(method, REQUEST_BYTES)
+    # `parse` is normally a message class's `FromString`. The shape lets us count elements without decoding them.
     message_class = getattr(parse, "__self__", None)
-    shape = (
-        _build_message_shape(message_class.DESCRIPTOR)
-        if isinstance(message_class, type) and issubclass(message_class, Message)
-        else None
-    )
+    shape = None
+    if isinstance(message_class, type) and issubclass(message_class, Message):
+        shape = _build_message_shape(message_class.DESCRIPTOR)
 
     def parse_within_limits(data: bytes) -> Any:
+        """Decode a request, checking its size and element count first, and its string lengths afterwards."""
         if len(data) > limit:
             raise reasons.request_too_large(method=method, limit=limit, unit="bytes")
-        # gRPC would unpack it before any check: a few kilobytes can become MESSAGE_BYTES. See SERVER_OPTIONS.
+        # SERVER_OPTIONS disables decompression, because gRPC could inflate a few kilobytes to MESSAGE_BYTES unchecked.
         if data.startswith(_COMPRESSED_PREFIXES):
             raise InvalidRequest(detail=f"the request to {method} is compressed. Turn off compression in the client")
+
         try:
             # An element takes at least one byte, so shorter requests need not be counted.
             if len(data) > REQUEST_ELEMENTS and shape is not None and shape.exceeds(data, REQUEST_ELEMENTS):
                 raise reasons.request_too_large(method=method, limit=REQUEST_ELEMENTS, unit="elements")
             request = data if parse is None else parse(data)
         except (DecodeError, ValueError) as error:
-            raise InvalidRequest(detail=f"the message is not a request to {method}: {error}") from None
+            raise InvalidRequest(detail=f"could not decode the request to {method}: {error}") from None
+
+        # Methods with their own size limit are exempt from the limit on string length.
         if len(data) > REQUEST_TEXT and method not in REQUEST_BYTES_BY_METHOD and isinstance(request, Message):
             for name, text in _iterate_string_fields(request):
                 if len(text) > REQUEST_TEXT:
@@ -463,7 +507,7 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
 
 
 def _iterate_string_fields(message: Message) -> Iterator[tuple[str, str]]:
-    """Yield the texts in a message, except for those in lists of messages."""
+    """Yield the field name and value of each string in a message, recursing into non-repeated submessages."""
     for field, value in message.ListFields():
         if field.type == FieldDescriptor.TYPE_STRING:
             yield from ((field.name, text) for text in (value if field.is_repeated else (value,)))
@@ -472,8 +516,13 @@ def _iterate_string_fields(message: Message) -> Iterator[tuple[str, str]]:
 
 
 def _build_message_shape(descriptor: Any) -> MessageShape:
+    """Describe a message type and all types nested in it, for the native element counter.
+
+    For each type, map field numbers to the index of the field's message type, or to None for a packed list of numbers.
+    """
     types = [descriptor]
     fields: list[dict[int, int | None]] = []
+    # `types` grows during the loop as nested types are discovered.
     for message_type in types:
         nested_types: dict[int, int | None] = {}
         for field in message_type.fields:

@@ -1,6 +1,7 @@
-"""What an entry of the audit log says about a request: every field that is set, without secrets and records.
+"""Builds the subject of an audit entry: a summary of the request's fields, without secrets or record data.
 
-So a new method or field is in the log without further work. Bytes are never shown, because records travel as bytes.
+Every field that is set is included by default, so new methods and fields are audited automatically. Bytes fields are
+always omitted, because they carry records.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from google.protobuf.message import Message
 
 from quiesce.records.changes import format_statement_id
 
-# The log only says that these fields are set. An auditor may not read records, and a condition may have their values.
+# These values are redacted. Queries and conditions are included, since they may quote data that auditors may not read.
 SECRET_FIELDS = frozenset(("password", "old_password", "passphrase", "token", "where", "query", "statement"))
-# These say how a call is transported, or which part of a long read it is. Reads that differ only in them are equal.
+# Transport and pagination details. Omitting them lets the requests of one long read be deduplicated.
 _IGNORED_FIELDS = frozenset(
     (
         *("max_response_bytes", "page_token", "request_id", "session_id", "sequence"),
@@ -23,16 +24,16 @@ _IGNORED_FIELDS = frozenset(
         *("descending", "entries_only", "ranges"),
     )
 )
-# The fields of these messages count as fields of the request.
+# These submessages are flattened into their parent.
 _UNWRAPPED_FIELDS = frozenset(("spec",))
 _MAX_VALUE_CHARACTERS = 1_000
 _MAX_SUBJECT_CHARACTERS = 2_000
-# A field keeps at least this much, so that a long field cannot hide a later one.
+# Every field may use at least this many characters, so that a long field cannot crowd out a later one.
 _MIN_VALUE_CHARACTERS = 100
 
 
 def describe_request(request: Message) -> dict[str, str]:
-    """Return the subject of an entry. Its size and the time to compute it are bounded, whatever the request has."""
+    """Return a request's audit subject. Its size and the time to compute it are bounded, however large the request."""
     subject = dict[str, str]()
     characters_left = _MAX_SUBJECT_CHARACTERS
     for field, value in _list_fields(request):
@@ -54,7 +55,7 @@ def _list_fields(message: Message) -> Iterator[tuple[FieldDescriptor, Any]]:
 
 
 def _join_parts(parts: Iterable[str], limit: int) -> tuple[str, bool]:
-    """Return the first characters of a text, and whether these are all."""
+    """Join parts up to `limit` characters. Return the string, and whether it is complete."""
     text = ""
     for part in parts:
         text += part[: limit + 1]
@@ -64,7 +65,7 @@ def _join_parts(parts: Iterable[str], limit: int) -> tuple[str, bool]:
 
 
 def _format_field(field: FieldDescriptor, value: Any) -> Iterator[str]:
-    """Yield the text of a field in parts, such as `drop_class=Person,create_class=(name=City)`."""
+    """Lazily yield the pieces of a formatted field, such as `drop_class=Person,create_class=(name=City)`."""
     if field.name in SECRET_FIELDS:
         yield "hidden"
     elif field.message_type is not None and field.message_type.GetOptions().map_entry:
@@ -72,22 +73,30 @@ def _format_field(field: FieldDescriptor, value: Any) -> Iterator[str]:
     else:
         for index, item in enumerate(value if field.is_repeated else (value,)):
             yield "," if index else ""
-            yield from _format_message(item) if isinstance(item, Message) else (_format_scalar(field, item),)
+            if isinstance(item, Message):
+                yield from _format_message(item)
+            else:
+                yield _format_scalar(field, item)
 
 
 def _format_message(message: Message) -> Iterator[str]:
     for index, (field, value) in enumerate(_list_fields(message)):
-        opening, closing = ("(", ")") if field.message_type is not None else ("", "")
-        yield f"{' ' if index else ''}{field.name}={opening}"
-        yield from _format_field(field, value)
-        yield closing
+        if index:
+            yield " "
+        yield f"{field.name}="
+        if field.message_type is None:
+            yield from _format_field(field, value)
+        else:
+            yield "("
+            yield from _format_field(field, value)
+            yield ")"
 
 
 def _format_scalar(field: FieldDescriptor, value: Any) -> str:
     if field.name == "statement_id":
         return format_statement_id(value)
     if field.enum_type is not None and value in field.enum_type.values_by_number:
-        # ROLE_ADMIN is `admin`.
+        # For example, ROLE_ADMIN becomes `admin`.
         prefix = field.enum_type.values[0].name.removesuffix("UNSPECIFIED")
         return str(field.enum_type.values_by_number[value].name.removeprefix(prefix).lower())
     return str(value).lower() if isinstance(value, bool) else str(value)

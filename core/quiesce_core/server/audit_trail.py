@@ -1,10 +1,10 @@
-"""The entries of the audit log that a daemon has not sent to the cluster yet.
+"""Buffers a daemon's audit entries and sends them to the cluster.
 
-`access.py` makes an entry for each call that belongs into the log. `AuditTrail` sends the entries to the leader, in the
-background. `nodes/quiesce_node/state/audit.py` adds them to the replicated state.
+`access.py` creates an entry for each audited call, `AuditTrail` sends the entries to the leader in the background, and
+`nodes/quiesce_node/state/audit.py` appends them to the replicated audit log.
 
-No call waits for its entry, because a cluster without a leader could then not even refuse a log-in in time. So if a
-daemon is killed, its last entries may be only in its own log.
+Calls never wait for their entry to be stored, or a cluster without a leader could not even reject a login in time. As
+a result, if a daemon is killed, its last entries may exist only in its local log.
 """
 
 from __future__ import annotations
@@ -25,42 +25,42 @@ from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.text import clock_ms
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AuditEntry
 
-# The results of entries that stand for calls without details.
+# Result codes for summary entries, which count calls without giving their details.
 NOT_RECORDED = "NOT_RECORDED"
 REFUSED = "REFUSED"
 _REQUEST_BYTES = 64 << 10
 _MINUTE_MS = 60_000
 _POLL_S = 5.0
 _PAUSE_S = 1.0
-# How long a daemon that stops tries to send the last entries.
+# How long to keep trying to send the remaining entries at shutdown.
 _SHUTDOWN_FLUSH_S = 1.0
-# A request is given up if the cluster refuses it for this long, because all later entries wait for it. A leader of an
-# earlier version refuses all requests until it is upgraded.
+# Drop a request that the cluster keeps rejecting for this long, because it blocks all later entries. A leader that
+# runs an older version rejects all requests until it is upgraded.
 _MAX_REFUSED_S = 3_600.0
-# These errors are no refusals.
+# These errors are not rejections, so they are retried indefinitely.
 _TRANSIENT_ERRORS = (DeadlineExceeded, OutcomeUnknown)
 
 
 @dataclass(slots=True)
 class _Refusals:
-    """Equal refusals. `sent_minute` is the minute in which the last entry for them was sent."""
+    """Aggregates identical refusals. `sent_minute` is the Unix minute in which their last entry was sent."""
 
     pending_entry: AuditEntry | None = None
     sent_minute: int = 0
 
 
-def _identify_kind(entry: AuditEntry) -> tuple[object, ...]:
-    """Return what equal calls have in common. The user comes first."""
+def _build_grouping_key(entry: AuditEntry) -> tuple[object, ...]:
+    """Return the key under which identical calls are grouped. Its first element is the user."""
     return entry.user, entry.source, entry.call, entry.result, *sorted(entry.subject.items())
 
 
 class AuditTrail:
-    """The entries that a daemon has not sent to the cluster yet.
+    """A bounded queue of audit entries that are waiting to be sent to the cluster.
 
-    A call never waits for the cluster: it leaves its entry here. The memory is bounded. If the cluster has no leader
-    for long, or if the daemon is killed, entries are lost. They are still in the daemon's own log.
+    Entries are lost if the daemon is killed, or if the queue overflows while the cluster has no leader. They still
+    appear in the daemon's local log.
 
-    Only one request is on its way. So a flood of audited calls makes the requests larger, not more frequent.
+    At most one request is in flight, so a flood of audited calls makes the requests larger, not more frequent.
     """
 
     def __init__(self, now_ms: Callable[[], int] = clock_ms) -> None:
@@ -71,14 +71,14 @@ class AuditTrail:
         self._refusals: dict[tuple[object, ...], _Refusals] = {}
         # The number of keys in `_refusals`, by user.
         self._refusal_kinds: Counter[str] = Counter()
-        # When each kind of repeated call got its last entry, in Unix milliseconds. The oldest comes first.
+        # When each kind of repeated call was last recorded, in Unix milliseconds, oldest first.
         self._recorded_ms: dict[tuple[object, ...], int] = {}
-        # The request that is being sent.
+        # The request in flight.
         self._request: AppendAuditEntriesRequest | None = None
         self._added = asyncio.Event()
 
     def add(self, entry: AuditEntry) -> None:
-        """Add an entry. If too many wait, the user with the most entries loses its newest one."""
+        """Queue an entry. On overflow, drop the busiest user's newest entry, and count it as NOT_RECORDED."""
         self._enqueue((entry,))
         self._added.set()
         if len(self._entries) > AUDIT_PENDING_ENTRIES:
@@ -93,32 +93,34 @@ class AuditTrail:
             self._entries.append(entry)
             self._entry_counts[entry.user] += 1
 
-    def note_first_of_its_kind(self, entry: AuditEntry) -> bool:
-        """Return whether a call needs an entry, because no equal call has got one within AUDIT_REPEAT_S."""
-        key = _identify_kind(entry)
+    def register_if_new(self, entry: AuditEntry) -> bool:
+        """Return True and remember this call, unless an identical call was recorded within AUDIT_REPEAT_S."""
+        key = _build_grouping_key(entry)
         now_ms = self._now_ms()
         if key in self._recorded_ms and 0 <= now_ms - self._recorded_ms[key] < AUDIT_REPEAT_S * 1_000:
             return False
         self._recorded_ms.pop(key, None)
         self._recorded_ms[key] = now_ms
         if len(self._recorded_ms) > AUDIT_PENDING_ENTRIES:
-            # A call that is forgotten gets an entry too many, never one too few.
+            # Forgetting a call is safe, because it can only cause an extra entry.
             del self._recorded_ms[next(iter(self._recorded_ms))]
         return True
 
     def count_refusal(self, entry: AuditEntry) -> None:
-        """Add a refused call. Equal ones get one entry per minute, so that a caller cannot fill the log."""
-        key = _identify_kind(entry)
+        """Count a refused call. Identical refusals share one entry per minute, so callers cannot flood the log."""
+        key = _build_grouping_key(entry)
         if entry.source and key not in self._refusals and self._refusal_kinds[entry.user] >= AUDIT_SOURCES:
+            # This user has too many distinct refusals, so merge any further ones into one entry without details.
             entry = AuditEntry(user=entry.user, result=REFUSED, count=entry.count)
-            key = _identify_kind(entry)
+            key = _build_grouping_key(entry)
         refusals = self._refusals.get(key)
         if refusals is None:
             refusals = self._refusals[key] = _Refusals()
             self._refusal_kinds[entry.user] += 1
             self._added.set()
         if refusals.pending_entry is None:
-            entry.chain, entry.time_ms = AUDIT_CHAIN_ACCESS, self._now_ms()
+            entry.chain = AUDIT_CHAIN_ACCESS
+            entry.time_ms = self._now_ms()
             refusals.pending_entry = entry
         else:
             refusals.pending_entry.count += entry.count
@@ -135,19 +137,21 @@ class AuditTrail:
         return batch
 
     def _pop_due_refusals(self, minute: int) -> Iterator[AuditEntry]:
+        """Yield the pending entry of each group not yet sent in this `minute`, and remove groups that are idle."""
         for key, refusals in list(self._refusals.items()):
             if refusals.sent_minute == minute:
                 continue
             if refusals.pending_entry is None:
                 del self._refusals[key]
-                self._refusal_kinds -= Counter((str(key[0]),))
+                user = str(key[0])
+                self._refusal_kinds -= Counter([user])
                 continue
             yield refusals.pending_entry
             refusals.pending_entry = None
             refusals.sent_minute = minute
 
     async def run(self, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]) -> None:
-        """Send the entries with `send`, in their order, until cancelled. Then send what is left, if that is fast."""
+        """Send the entries in order until cancelled, then make a brief attempt to flush the rest."""
         try:
             while True:
                 self._added.clear()
@@ -156,8 +160,8 @@ class AuditTrail:
                     async with asyncio.timeout(_POLL_S):
                         await self._added.wait()
         finally:
-            # Also the refusals of this minute.
-            self._enqueue(self._pop_due_refusals(-1))
+            # No group was sent in minute -1, so this flushes all pending refusals.
+            self._enqueue(self._pop_due_refusals(minute=-1))
             with suppress(TimeoutError):
                 async with asyncio.timeout(_SHUTDOWN_FLUSH_S):
                     await self._flush_entries(send)
@@ -168,26 +172,30 @@ class AuditTrail:
                 if not (entries := self.pop_batch()):
                     return
                 self._request = AppendAuditEntriesRequest(id=os.urandom(16), entries=entries)
-            # If this is cancelled, the next call repeats the same request, because the cluster may have it already.
+            # After a cancellation, the next flush resends the same request id, because the cluster may have stored it.
             await self._send_with_retries(self._request, send)
             self._request = None
 
     async def _send_with_retries(
         self, request: AppendAuditEntriesRequest, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]
     ) -> None:
+        """Send a batch of audit entries, retrying until it succeeds.
+
+        Transient errors are retried indefinitely. After _MAX_REFUSED_S, any other error drops the batch, and queues a
+        summary entry with the number of calls that were not recorded.
+        """
         started_s = time.monotonic()
         has_warned = False
         while True:
             try:
                 await send(request)
                 return
-            except Exception as error:  # noqa: BLE001 — whatever it is, a daemon does not end for it
+            except Exception as error:  # noqa: BLE001 — an audit failure must never stop the daemon
                 is_transient = isinstance(error, _TRANSIENT_ERRORS) or getattr(error, "retryable", False)
                 if not is_transient and time.monotonic() - started_s >= _MAX_REFUSED_S:
                     self._log.exception("entries not recorded", entries=len(request.entries))
-                    self.count_refusal(
-                        AuditEntry(result=NOT_RECORDED, count=sum(entry.count for entry in request.entries))
-                    )
+                    lost_calls = sum(entry.count for entry in request.entries)
+                    self.count_refusal(AuditEntry(result=NOT_RECORDED, count=lost_calls))
                     return
                 if not has_warned:
                     self._log.warning("entries not recorded yet", entries=len(request.entries), error=str(error))

@@ -1,4 +1,4 @@
-"""The context of a gRPC call, as handlers get it. All other modules of the server build on this one."""
+"""The context type that gRPC handlers receive, and helpers that determine where a call came from."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ import grpc.aio
 from quiesce.rpc.credentials import FORWARDED_FOR
 
 Context = grpc.aio.ServicerContext[Any, Any]
-# A browser calls `quiesce web`, which calls a coordinator, which forwards the call to the leader.
+# The longest chain: a browser calls `quiesce web`, which calls a coordinator, which forwards the call to the leader.
 _MAX_FORWARDED_HOSTS = 2
 
 
 def get_peer_host(context: Context) -> str:
-    """Return the IP address of the caller."""
-    # gRPC names a peer by a URI, such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
+    """Return the IP address of the directly connected caller."""
+    # gRPC identifies a peer by a URI, such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
     return unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
 
 
 def get_forwarded_host(context: Context) -> str:
-    """Return the IP address of the client for which the caller says that it calls, or an empty text.
+    """Return the original client's IP address from `x-forwarded-for`, or "" if there is none.
 
-    Any caller can say this. So it may only tell apart the clients of one caller, and never replace `get_peer_host`.
+    Any caller can forge this header. Use it only to tell one peer's clients apart, never in place of `get_peer_host`.
     """
     return next(iter(_list_forwarded_hosts(context)), "")
 
 
 def _list_forwarded_hosts(context: Context) -> list[str]:
-    """Return the addresses through which a call claims to have come, beginning with the client."""
+    """Return the unverified addresses in `x-forwarded-for`, client first, or [] if they are missing or malformed."""
     for key, value in context.invocation_metadata() or ():
         if key == FORWARDED_FOR:
             try:
-                # The zone of an IPv6 address could be any text.
                 hosts = str(value).split(",")[-_MAX_FORWARDED_HOSTS:]
+                # Strip the IPv6 zone, which could contain arbitrary text.
                 return [str(ip_address(host.strip().partition("%")[0])) for host in hosts]
             except ValueError:
                 break
@@ -43,7 +43,7 @@ def _list_forwarded_hosts(context: Context) -> list[str]:
 
 
 def build_forwarded_for(context: Context) -> str:
-    """Return the value of `x-forwarded-for` for a call that is passed on. It ends with the address of the caller."""
+    """Return the `x-forwarded-for` value to send when forwarding this call, with the caller's address appended."""
     return ", ".join([*_list_forwarded_hosts(context), get_peer_host(context)])
 
 

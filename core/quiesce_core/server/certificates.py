@@ -1,11 +1,11 @@
-"""A private certificate authority, and certificates for the daemons of a cluster.
+"""Manages a private certificate authority (CA), and issues certificates for a cluster's daemons.
 
-Each daemon has a directory with three files, as cert-manager for Kubernetes names them: `ca.crt`, `tls.crt` and
-`tls.key`. The name of the daemon is the common name.
+Each daemon has a directory with three files, named as in Kubernetes' cert-manager: `ca.crt`, `tls.crt` and `tls.key`.
+The certificate's common name is the daemon's name.
 
-All certificates contain the DNS name `quiesce`. Our own clients and daemons check it instead of the address, so
-addresses may change. Other tools, such as grpcurl, check the host to which they connect. For them, a certificate also
-lists the hosts of its daemon, and the loopback addresses.
+Every certificate contains the DNS name `quiesce`. Our own clients and daemons verify that name instead of the address,
+so addresses can change. Other tools, such as grpcurl, verify the host that they connect to, so certificates also list
+the daemon's hosts and the loopback addresses.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -34,11 +35,11 @@ from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names, get_ip_addresses
 
 _AUTHORITY_KEY = "ca.key"
-# It exists only until `add_authority` has finished.
+# The new CA key during a rotation. The file exists only until `add_authority` finishes.
 _NEXT_AUTHORITY_KEY = "ca.key.next"
 _AUTHORITY_NAME = "Quiesce certificate authority"
 _AUTHORITY_DAYS = 3_650
-# The clocks of other machines may be late.
+# Certificates are backdated by this much, because other machines' clocks may be behind.
 _CLOCK_SKEW = timedelta(hours=1)
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _DNS_HOST = re.compile(r"(\*\.)?[a-z0-9_-]+(\.[a-z0-9_-]+)*")
@@ -48,7 +49,7 @@ _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """What a certificate says. `expires` is in UTC."""
+    """A summary of a certificate. `expires` is in UTC."""
 
     name: str
     dns_names: tuple[str, ...]
@@ -58,18 +59,28 @@ class CertificateInfo:
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """The names and addresses of the daemon, without those that every certificate has."""
+        """The daemon's own names and addresses, excluding the defaults that every certificate contains."""
         names = (*self.dns_names, *self.ip_addresses)
         return tuple(name for name in names if name not in (DNS_NAME, *_LOOPBACK_HOSTS))
+
+
+class _Authorities(NamedTuple):
+    """The contents of a CA directory."""
+
+    # The key and certificate of the CA that issues new certificates.
+    key: ec.EllipticCurvePrivateKey
+    current: x509.Certificate
+    # CAs that are trusted but do not issue certificates, such as the old one during a rotation.
+    others: list[x509.Certificate]
 
 
 def create_authority(directory: Path) -> Path:
     """Create a certificate authority in a directory: `ca.crt` and `ca.key`. Return the path of the certificate.
 
-    If a crash has left only the key, the certificate is created for that key.
+    If an interrupted attempt left only the key, that key is reused.
 
     Raises:
-        FileUnusable: there is one already, or the files cannot be written.
+        FileUnusable: the directory already contains a CA, or the files cannot be written.
     """
     if os.path.lexists(directory / AUTHORITY):
         raise FileUnusable(file=directory / AUTHORITY, detail="it already exists")
@@ -79,28 +90,34 @@ def create_authority(directory: Path) -> Path:
 
 
 def add_authority(directory: Path) -> Path:
-    """Create a second authority, which issues all certificates from now on. Return the path of both certificates.
+    """Start a CA rotation: add a new CA that issues all future certificates. Return the path of `ca.crt`.
 
-    The new key replaces the old one last. Until then the old authority still works, and a repeated call continues.
+    Both CAs are trusted afterwards. The key is replaced last, so after an interruption the old CA still works, and
+    calling this again resumes the rotation.
 
     Raises:
-        InvalidRequest: there are two already.
-        FileUnusable: the first one cannot be read, or the files cannot be written.
+        InvalidRequest: a rotation is already in progress.
+        FileUnusable: the existing CA cannot be read, or the files cannot be written.
     """
     _, current_authority, other_authorities = _read_authorities(directory)
     next_key_path = directory / _NEXT_AUTHORITY_KEY
     if other_authorities and not next_key_path.exists():
-        raise InvalidRequest(detail=f"{directory / AUTHORITY} has two authorities already: finish that rotation first")
+        raise InvalidRequest(
+            detail=f"{directory / AUTHORITY} already contains two authorities. Finish the current rotation first"
+        )
     new_pem = _sign_authority(_read_or_create_key(next_key_path))
     current_pem = current_authority.public_bytes(serialization.Encoding.PEM)
     return _activate_next_key(directory, new_pem + current_pem)
 
 
 def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
-    """Like `add_authority`, with the authority that `export_authority` has returned at another site.
+    """Start a CA rotation using the CA from another site's recovery kit. Return the path of `ca.crt`.
+
+    `certificates` and `key` are the PEM output of `export_authority`. The adopted CA issues all future certificates,
+    and the CAs that are already in `directory` remain trusted.
 
     Raises:
-        InvalidRequest: that authority is damaged, or is not newer than the one in the directory.
+        InvalidRequest: the kit's CA is damaged, or is not newer than the current CA.
         FileUnusable: the files cannot be read or written.
     """
     _, current_authority, other_authorities = _read_authorities(directory)
@@ -109,14 +126,18 @@ def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
         public_key = serialization.load_pem_private_key(key, None).public_key()
         [new_authority] = [certificate for certificate in trusted if certificate.public_key() == public_key]
     except (ValueError, TypeError):
-        raise InvalidRequest(detail="the certificate authority in the kit is damaged. Write the kit again") from None
+        raise InvalidRequest(
+            detail="the certificate authority in the recovery kit is damaged. Create a new recovery kit"
+        ) from None
+
     is_unchanged = new_authority == current_authority and not other_authorities
-    # An older authority may have been replaced because its key has leaked.
+    # Never go back to an older CA, which may have been replaced because its key leaked.
     if is_unchanged or new_authority.not_valid_before_utc < current_authority.not_valid_before_utc:
         raise InvalidRequest(
-            detail=f"the kit has no newer certificate authority than {directory}. First run `quiesce certs rotate` at "
-            "the primary's site, and write the kit again"
+            detail=f"the certificate authority in the recovery kit is not newer than the one in {directory}. Run "
+            "`quiesce certs rotate` at the primary site first, then create a new recovery kit"
         )
+
     all_trusted = dict.fromkeys((*trusted, current_authority, *other_authorities))
     pem = b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in all_trusted)
     write_user_file(directory / _NEXT_AUTHORITY_KEY, key, secret=True, replace=True)
@@ -124,7 +145,7 @@ def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
 
 
 def _activate_next_key(directory: Path, trusted_certificates: bytes) -> Path:
-    """Write `ca.crt`, and only then let the next key issue certificates. Return the path of `ca.crt`."""
+    """Write `ca.crt`, and only then switch to the new signing key. Return the path of `ca.crt`."""
     write_user_file(directory / AUTHORITY, trusted_certificates, replace=True)
     try:
         (directory / _NEXT_AUTHORITY_KEY).replace(directory / _AUTHORITY_KEY)
@@ -135,16 +156,17 @@ def _activate_next_key(directory: Path, trusted_certificates: bytes) -> Path:
 
 
 def remove_old_authority(directory: Path) -> Path:
-    """Keep only the authority that issues certificates. Return the path of its certificate.
+    """Finish a CA rotation by removing all but the current CA from `ca.crt`. Return the path of `ca.crt`.
 
     Raises:
-        InvalidRequest: a daemon still has a certificate of another authority, or `add_authority` was interrupted.
+        InvalidRequest: a daemon's certificate in `directory` is still from an old CA, or the rotation was interrupted.
         FileUnusable: a file cannot be read or written.
     """
-    _, certificate, _ = _read_authorities(directory)
+    certificate = _read_authorities(directory).current
     if (directory / _NEXT_AUTHORITY_KEY).exists():
         # The old key still issues certificates, so this would remove the new authority and keep the old one.
-        raise InvalidRequest(detail=f"the rotation was interrupted. Repeat `{format_rotate_command(directory)}`")
+        raise InvalidRequest(detail=f"the rotation was interrupted. Run `{format_rotate_command(directory)}` again")
+
     stale_daemons = []
     for path in sorted(directory.glob(f"*/{CERTIFICATE}")):
         try:
@@ -152,7 +174,9 @@ def remove_old_authority(directory: Path) -> Path:
         except (ValueError, TypeError, InvalidSignature):
             stale_daemons.append(path.parent.name)
     if stale_daemons:
-        raise InvalidRequest(detail=f"the old authority has issued {', '.join(stale_daemons)}: issue them again first")
+        names = ", ".join(stale_daemons)
+        raise InvalidRequest(detail=f"the old authority issued the certificates for {names}. Reissue them first")
+
     write_user_file(directory / AUTHORITY, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
     return directory / AUTHORITY
 
@@ -168,25 +192,25 @@ def import_authority(directory: Path, certificates: bytes, key: bytes) -> None:
     """Write the results of `export_authority` to a directory.
 
     Raises:
-        FileUnusable: the directory has another authority, the contents are damaged, or they cannot be written.
+        FileUnusable: the directory contains a different CA, the data is damaged, or the files cannot be written.
     """
     if (directory / _AUTHORITY_KEY).exists() and read_file(directory / _AUTHORITY_KEY) != key:
-        raise FileUnusable(file=directory, detail="it has another certificate authority")
+        raise FileUnusable(file=directory, detail="it already contains another certificate authority")
     write_user_file(directory / _AUTHORITY_KEY, key, secret=True, replace=True)
     write_user_file(directory / AUTHORITY, certificates, replace=True)
     _read_authorities(directory)
 
 
 def has_authority(directory: Path) -> bool:
-    """Return whether a directory has the key of a certificate authority."""
+    """Return whether a directory contains a CA key."""
     return (directory / _AUTHORITY_KEY).exists()
 
 
 def compute_fingerprints(certificates: bytes) -> list[str]:
-    """Return the sorted SHA-256 fingerprints of those authorities in a `ca.crt` that `quiesce certs` has created.
+    """Return the sorted SHA-256 fingerprints of the CAs in a `ca.crt`, skipping any not created by `quiesce certs`.
 
     Raises:
-        ValueError: the text contains no certificate.
+        ValueError: the data contains no certificate.
     """
     return sorted(
         {
@@ -198,7 +222,7 @@ def compute_fingerprints(certificates: bytes) -> list[str]:
 
 
 def _read_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """Return the key that an interrupted command has stored, or else store a new one. Raises FileUnusable."""
+    """Return the key left by an interrupted command, or generate and save a new one. Raises FileUnusable."""
     if not os.path.lexists(path):
         write_user_file(path, _encode_private_key(ec.generate_private_key(ec.SECP256R1())), secret=True)
     # A key with a passphrase raises TypeError.
@@ -206,16 +230,23 @@ def _read_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
         key = serialization.load_pem_private_key(read_file(path), None)
         if isinstance(key, ec.EllipticCurvePrivateKey):
             return key
-    raise FileUnusable(file=path, detail="it already exists, and is not a key that Quiesce has created. Move it away")
+    raise FileUnusable(file=path, detail="it already exists and is not a key created by Quiesce. Move it elsewhere")
 
 
 def _sign_authority(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return the self-signed certificate of an authority with this key."""
+    """Return a self-signed CA certificate for this key, in PEM format."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY_NAME)])
     usage = x509.KeyUsage(
-        digital_signature=False, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
-        data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
-    )  # fmt: skip
+        digital_signature=False,
+        key_cert_sign=True,
+        crl_sign=True,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
     certificate = (
         _build_unsigned_certificate(name, name, key.public_key(), datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -225,51 +256,60 @@ def _sign_authority(key: ec.EllipticCurvePrivateKey) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _read_authorities(directory: Path) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:
-    """Return the key that issues certificates, its certificate, and the other trusted ones. Raises FileUnusable."""
+def _read_authorities(directory: Path) -> _Authorities:
+    """Load and validate `ca.key` and `ca.crt`. Raises FileUnusable."""
     if not has_authority(directory):
-        raise FileUnusable(file=directory, detail="it has no certificate authority. `quiesce certs init` creates one")
+        detail = "it contains no certificate authority. Run `quiesce certs init` to create one"
+        raise FileUnusable(file=directory, detail=detail)
     try:
         key = serialization.load_pem_private_key(read_file(directory / _AUTHORITY_KEY), None)
         trusted = x509.load_pem_x509_certificates(read_file(directory / AUTHORITY))
     except ValueError as error:
-        raise FileUnusable(file=directory / AUTHORITY, detail=f"it or its key is damaged: {error}") from None
+        raise FileUnusable(
+            file=directory / AUTHORITY, detail=f"the certificate or its key is damaged: {error}"
+        ) from None
     issuing = [certificate for certificate in trusted if certificate.public_key() == key.public_key()]
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not issuing:
-        raise FileUnusable(file=directory / _AUTHORITY_KEY, detail="it is not the key of `quiesce certs init`")
-    return key, issuing[0], [certificate for certificate in trusted if certificate not in issuing]
+        detail = f"it does not match {AUTHORITY}, or was not created by `quiesce certs init`"
+        raise FileUnusable(file=directory / _AUTHORITY_KEY, detail=detail)
+    others = [certificate for certificate in trusted if certificate not in issuing]
+    return _Authorities(key, current=issuing[0], others=others)
 
 
 def issue_certificate(
     authority_directory: Path, name: str, directory: Path, *, days: int, hosts: Iterable[str] = ()
 ) -> CertificateInfo:
-    """Create a certificate for a daemon, and write its three files to `directory`. Files from before are replaced.
+    """Issue a daemon certificate with a new key, and write `ca.crt`, `tls.key` and `tls.crt`.
 
     Args:
-        authority_directory: the directory of the certificate authority.
-        name: the name of the daemon, such as `node-1`.
-        directory: where the files are written.
-        days: how long the certificate is valid. It never outlasts the authority.
-        hosts: the DNS names and IP addresses under which clients reach the daemon. The hosts of a certificate that is
-            already in `directory` are kept, so that a renewal breaks no client.
+        authority_directory: contains the CA's certificate and key.
+        name: the daemon's name, such as `node-1`.
+        directory: the output directory. Existing files are replaced.
+        days: the validity period, capped at the CA's expiry.
+        hosts: the DNS names and IP addresses that clients use to reach the daemon. Hosts from an existing certificate
+            in `directory` are kept, so that a renewal does not break any client.
 
     Raises:
         InvalidRequest: the name or a host is not valid.
         FileUnusable: the authority cannot be read or has expired, or the files cannot be written.
     """
     if _NAME.fullmatch(name) is None:
-        raise InvalidRequest(detail=f"`{name}` is not a name of lower-case letters, digits and hyphens, such as node-1")
+        raise InvalidRequest(
+            detail=f"`{name}` is not a valid name. Use only lower-case letters, digits and hyphens, as in node-1"
+        )
     all_hosts = (DNS_NAME, *_LOOPBACK_HOSTS, *_read_previous_hosts(directory), *hosts)
     alternative_names = dict.fromkeys(map(_parse_host, all_hosts))
+
     authority_key, issuer, _ = _read_authorities(authority_directory)
     now = datetime.now(UTC)
     if issuer.not_valid_after_utc <= now:
         raise FileUnusable(
             file=authority_directory / AUTHORITY,
-            detail=f"the certificate authority expired {issuer.not_valid_after_utc:%Y-%m-%d}. Create a new one: "
+            detail=f"the certificate authority expired on {issuer.not_valid_after_utc:%Y-%m-%d}. Create a new one with "
             f"`{format_rotate_command(authority_directory)}`",
         )
     expires = now + min(timedelta(days=days), issuer.not_valid_after_utc - now)
+
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -281,6 +321,7 @@ def issue_certificate(
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False)
         .sign(authority_key, hashes.SHA256())
     )
+
     write_user_file(directory / AUTHORITY, read_file(authority_directory / AUTHORITY), replace=True)
     write_user_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
     write_user_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
@@ -298,33 +339,34 @@ def _read_previous_hosts(directory: Path) -> tuple[str, ...]:
 def _parse_host(host: str) -> x509.GeneralName:
     """Return the subject alternative name for a host. Raises InvalidRequest.
 
-    Clients compare an IP address only with names of the type iPAddress (RFC 9525, section 6.4).
+    Clients match an IP address only against entries of type iPAddress (RFC 9525, section 6.4).
     """
     with contextlib.suppress(ValueError):
-        # The zone of an IPv6 address, as in fe80::1%eth0, has a meaning only on the client.
+        # An IPv6 zone, as in fe80::1%eth0, is only meaningful on the client.
         return x509.IPAddress(ip_address(host.strip("[]").partition("%")[0]))
     with contextlib.suppress(UnicodeError):
         dns_name = host.removesuffix(".").encode("idna").decode().lower()
         if _DNS_HOST.fullmatch(dns_name):
             return x509.DNSName(dns_name)
-    raise InvalidRequest(detail=f"`{host}` is neither a DNS name nor an IP address. Give one host, without a port")
+    raise InvalidRequest(detail=f"`{host}` is neither a DNS name nor an IP address. Specify one host, without a port")
 
 
 def format_rotate_command(directory: Path) -> str:
-    """Return the command that replaces the authority in a directory."""
+    """Return the shell command that rotates the CA in a directory."""
     return shlex.join(["quiesce", "certs", "rotate", "--directory", str(directory)])
 
 
 def read_daemon_expiry(directory: Path) -> CertificateExpiry:
-    """Return when the certificate in the directory of a daemon expires, and its authority. Raises FileUnusable."""
+    """Return the expiry times of the certificate and the CA in a daemon's directory. Raises FileUnusable."""
     try:
         return compute_expiry(read_file(directory / CERTIFICATE), read_file(directory / AUTHORITY))
     except ValueError as error:
-        raise FileUnusable(file=directory, detail=f"a file in it contains no certificate: {error}") from None
+        detail = f"its {CERTIFICATE} or {AUTHORITY} file contains no certificate: {error}"
+        raise FileUnusable(file=directory, detail=detail) from None
 
 
 def read_certificate_info(path: Path) -> CertificateInfo:
-    """Return what the first certificate in a file says.
+    """Return a summary of the first certificate in a file.
 
     Raises:
         FileUnusable: the file cannot be read, or contains no certificate.
@@ -334,11 +376,11 @@ def read_certificate_info(path: Path) -> CertificateInfo:
     except ValueError as error:
         raise FileUnusable(file=path, detail=f"it contains no certificate: {error}") from None
     return CertificateInfo(
-        get_common_name(certificate.subject),
-        get_dns_names(certificate),
-        get_ip_addresses(certificate),
-        get_common_name(certificate.issuer),
-        certificate.not_valid_after_utc,
+        name=get_common_name(certificate.subject),
+        dns_names=get_dns_names(certificate),
+        ip_addresses=get_ip_addresses(certificate),
+        issuer=get_common_name(certificate.issuer),
+        expires=certificate.not_valid_after_utc,
     )
 
 

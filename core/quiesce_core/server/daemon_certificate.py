@@ -1,10 +1,11 @@
-"""The certificate of this process, and the credentials with which daemons and commands call other daemons.
+"""Loads this process's certificate, and provides the credentials that daemons and commands use to call daemons.
 
-A daemon has a directory with a certificate, and signs its own tokens. A command on its machine may use it too. The
-environment names the directory, because child processes, such as those of imports and restore drills, need it too.
+Each daemon has a certificate directory, and signs its own tokens with the key in it. Commands on the same machine may
+use the directory too. Its path is kept in an environment variable, so that the child processes for imports and restore
+drills inherit it.
 
-Changed files are used without a restart. While files do not belong together, because only some of them are copied yet,
-the ones from before are used.
+Changed files are reloaded without a restart. If the files do not match, for example because only some have been copied
+so far, the previous versions stay in use.
 """
 
 from __future__ import annotations
@@ -14,55 +15,70 @@ import os
 import ssl
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from quiesce.errors import FileUnusable
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import INSECURE_VARIABLE, Credentials, find_default_credentials, is_insecure_by_default
 
-# The files in the directory of a daemon, with the names that cert-manager for Kubernetes uses.
+# The files in a daemon's certificate directory, named as in Kubernetes' cert-manager.
 AUTHORITY = "ca.crt"
 CERTIFICATE = "tls.crt"
 KEY = "tls.key"
 CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
-# The user for whom a child process of a coordinator works.
+# The user on whose behalf a coordinator's child process acts.
 ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
 _TOKEN_REFRESH_S = 300.0
 
 
+class _CachedToken(NamedTuple):
+    token: str = ""
+    # When to next check the certificate for changes, on the monotonic clock.
+    next_check_s: float = 0.0
+    # When to sign a new token, in Unix seconds.
+    refresh_at_s: float = 0.0
+    # The certificate's modification time when the token was signed.
+    signed_mtime_ns: int = 0
+
+
 class DaemonCertificate:
-    """The directory with the certificate of a daemon, its key, and the authorities that it trusts.
+    """A daemon's certificate, private key and trusted authorities, loaded from a directory.
 
     Raises:
-        FileUnusable: a file cannot be read, contains no certificate, or does not fit the others.
+        FileUnusable: a file is unreadable, contains no certificate, or does not match the other files.
     """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.authorities = tls.TrustedAuthorities(directory / AUTHORITY)
-        # The signed token. In seconds of the monotonic clock: when to look whether the certificate has changed.
-        # In Unix seconds: until when to use the token. Then the time of its certificate.
-        self._cached_token: tuple[str, float, float, int] = "", 0.0, 0.0, 0
-        # By protocol, from the latest files that fit.
+        self._cached_token = _CachedToken()
+        # The last context that loaded successfully, keyed by SSL protocol.
         self._contexts: dict[int, ssl.SSLContext] = {}
         self.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
 
     @property
     def credentials(self) -> Credentials:
-        """The credentials of a client that has all rights."""
+        """Client credentials that grant full access."""
         return Credentials(ca=self.authorities.path, token=self.get_signed_token, insecure=False)
 
     def get_signed_token(self) -> str:
-        """Return a token that is valid for some minutes. Raises FileUnusable."""
+        """Return a short-lived token signed with this certificate's key.
+
+        The token is cached, and renewed every few minutes or when the certificate file changes. If renewal fails, the
+        previous token is returned. Without a previous token, the error (FileUnusable or OSError) is raised.
+        """
         token, next_check_s, refresh_at_s, signed_mtime_ns = self._cached_token
         now_s = time.monotonic()
         if now_s < next_check_s:
             return token
+
         certificate = self.directory / CERTIFICATE
         try:
             mtime_ns = certificate.stat().st_mtime_ns
-            # By the wall clock, because the token has that time, and becomes invalid if the clock jumps.
-            if not 0 <= refresh_at_s - time.time() <= _TOKEN_REFRESH_S or mtime_ns != signed_mtime_ns:
-                # Imported here, because it takes 100 ms, and most commands have no certificate.
+            # Token expiry uses the wall clock, so also renew the token if that clock jumps in either direction.
+            is_fresh = 0 <= refresh_at_s - time.time() <= _TOKEN_REFRESH_S
+            if not is_fresh or mtime_ns != signed_mtime_ns:
+                # Imported lazily, because it takes 100 ms and most commands have no certificate.
                 from quiesce_core.server.signed_tokens import sign_token
 
                 user = os.environ.get(ON_BEHALF_OF_VARIABLE, "")
@@ -72,13 +88,13 @@ class DaemonCertificate:
         except (FileUnusable, OSError) as error:
             if not token:
                 raise
-            # It is valid for some more minutes.
+            # The previous token stays valid for a few more minutes.
             tls.warn_reload_failed(error)
-        self._cached_token = token, now_s + tls.RELOAD_INTERVAL_S, refresh_at_s, signed_mtime_ns
+        self._cached_token = _CachedToken(token, now_s + tls.RELOAD_INTERVAL_S, refresh_at_s, signed_mtime_ns)
         return token
 
     def load_ssl_context(self, protocol: int) -> ssl.SSLContext:
-        """Return a context for connections whose two ends prove their identity. It has the present files."""
+        """Load a mutual TLS context from the current files. If they are unusable, return the last good context."""
         try:
             self._contexts[protocol] = self._create_ssl_context(protocol)
         except FileUnusable as error:
@@ -97,7 +113,7 @@ class DaemonCertificate:
         try:
             context.load_cert_chain(certificate, key)
         except (OSError, ssl.SSLError) as error:
-            detail = f"it is missing, or does not belong to {key}: {error}"
+            detail = f"it is missing, or does not match the key {key}: {error}"
             raise FileUnusable(file=certificate, detail=detail) from None
         return context
 
@@ -106,7 +122,7 @@ _load_certificate = functools.cache(DaemonCertificate)
 
 
 def get_process_certificate() -> DaemonCertificate | None:
-    """Return the certificate of this process, or None. Raises FileUnusable."""
+    """Return this process's certificate, or None if it has none. Raises FileUnusable."""
     directory = os.environ.get(CERTIFICATES_VARIABLE)
     return _load_certificate(Path(directory)) if directory else None
 
@@ -123,12 +139,12 @@ def allow_plain_text() -> None:
 
 
 def get_daemon_credentials() -> Credentials:
-    """Return the credentials with which this daemon calls others, never those of a user. Raises FileUnusable."""
+    """Return this daemon's own credentials, never falling back to a user's. Raises FileUnusable."""
     certificate = get_process_certificate()
     return certificate.credentials if certificate else Credentials(ca="", token="", insecure=is_insecure_by_default())
 
 
 def find_command_credentials(addresses: str, context_name: str = "") -> Credentials:
-    """Return the credentials of a command: the certificate of a daemon, or else those of `find_default_credentials`."""
+    """Return a command's credentials: a daemon certificate if one is configured, or else the user's defaults."""
     certificate = get_process_certificate()
     return certificate.credentials if certificate else find_default_credentials(addresses, context_name)

@@ -1,4 +1,4 @@
-"""The client with which a daemon calls the nodes. It adds the calls that applications and operators never make."""
+"""The client that daemons use to call the nodes. It extends the public client with the internal RPCs."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from quiesce.v1.node_pb2 import CheckpointPosition, RestoreNodeRequest, RestoreP
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.majority import MajorityReader
 
-# A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
+# Workers report progress about once a second, so a worker that is silent for this long is considered dead.
 STREAM_IDLE_S = 60.0
 
 
 class DaemonClient(AsyncClient):
-    """A client that presents the certificate of this daemon, unless it gets other `credentials`.
+    """A client that authenticates with this daemon's certificate, unless `credentials` are given.
 
-    It never follows a promotion, because a daemon works for its own cluster in every role.
+    It never switches to a promoted standby, because a daemon always serves its own cluster, whatever its role.
     """
 
     admin: DaemonAdmin
@@ -49,22 +49,22 @@ class DaemonClient(AsyncClient):
 
 
 class DaemonAdmin(AsyncAdmin):
-    """The steps of backups, restores, archiving and recoveries. Use it as `DaemonClient.admin`."""
+    """The internal RPCs for backups, restores, archiving and recoveries. Available as `DaemonClient.admin`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
         super().__init__(calls)
         self._majority = MajorityReader(calls)
 
     async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
-        """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
+        """Have the lease holder create a checkpoint of its store, and return the checkpoint's exact log position.
 
         Args:
-            epoch: the epoch of the lease.
-            verify: the other voters keep a checkpoint as well, so that `compute_content_id` can compare them.
+            epoch: identifies the lease.
+            verify: have the other voters create a checkpoint too, so that `compute_content_id` can compare them.
 
         Raises:
-            LeaseLost: the lease of this epoch has ended.
-            OutcomeUnknown: the answer was lost, so the log position is unknown.
+            LeaseLost: the lease is no longer held.
+            OutcomeUnknown: the response was lost, so the log position is unknown.
         """
         return await self._calls.call_leader(internal_rpc.Checkpoints.Checkpoint(epoch=epoch, verify=verify))
 
@@ -80,10 +80,10 @@ class DaemonAdmin(AsyncAdmin):
         protection: node_pb2.RepositoryProtection | None = None,
         timeout_s: float = 5.0,
     ) -> None:
-        """Check that a node can write to a repository, and finds this protection there.
+        """Check that a node can write to a repository, and that it sees the expected `protection` there.
 
         Raises:
-            NodeCannotWrite: it cannot. The error says why.
+            NodeCannotWrite: the check failed. The error includes the reason.
         """
         await self._call_node(
             node_id, internal_rpc.Checkpoints.CheckRepository(repository=repository, protection=protection), timeout_s
@@ -92,26 +92,19 @@ class DaemonAdmin(AsyncAdmin):
     def take_snapshot(
         self, node_id: int, request: TakeSnapshotRequest, *, idle_s: float = STREAM_IDLE_S
     ) -> AsyncIterator[SnapshotProgress]:
-        """Make the node that has the lease write the objects of a snapshot. Closing the iterator stops its worker.
+        """Have the lease holder write a snapshot's objects to a repository, and stream its progress.
 
-        Args:
-            node_id: the node.
-            request: what to write, and the target repository.
-            idle_s: the maximum number of seconds between two answers.
+        Closing the iterator stops the node's worker. `idle_s` is the maximum time between two progress messages.
         """
         return self._stream_from_node(node_id, internal_rpc.Checkpoints.TakeSnapshot.with_request(request), idle_s)
 
     def compute_content_id(
         self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = STREAM_IDLE_S
     ) -> AsyncIterator[ContentIdProgress]:
-        """Make a node compute the digest of its state at a log position, for the verification of replicas.
+        """Have a node compute the digest of its checkpoint for replica verification, and stream its progress.
 
-        `checkpoint` must have been called with `verify`. Closing the iterator stops the node's worker.
-
-        Args:
-            node_id: the node.
-            request: the epoch of the checkpoint, and whether its digests suffice.
-            idle_s: the maximum number of seconds between two answers.
+        `checkpoint` must have been called with `verify`. Closing the iterator stops the node's worker. `idle_s` is the
+        maximum time between two progress messages.
         """
         return self._stream_from_node(node_id, internal_rpc.Checkpoints.ComputeContentId.with_request(request), idle_s)
 
@@ -128,12 +121,12 @@ class DaemonAdmin(AsyncAdmin):
     ) -> GetClientLatencyResponse:
         """Return the latencies of client calls on a node in the last ten seconds.
 
-        `since` is `second` of an earlier answer. Only the seconds after it are included.
+        To get only newer data, pass the `second` field of an earlier response as `since`.
         """
         return await self._call_node(node_id, internal_rpc.Checkpoints.GetClientLatency(since=since), timeout_s)
 
     async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
-        """Let a node that waits for a restore record that it will be a member of a new cluster."""
+        """Have a node that is waiting for a restore record the id of the new cluster that it will join."""
         call = internal_rpc.NodeRestore.PrepareRestore(cluster_id=cluster_id)
         await self._calls.connections.call(to_client_address(address), call, timeout_s, any_cluster=True)
 
@@ -149,7 +142,7 @@ class DaemonAdmin(AsyncAdmin):
         return await self._calls.call_leader(internal_rpc.ChangeLog.SetChangeLog(enabled=enabled))
 
     async def report_archived(self, archived: WatchToken) -> ChangeLogStatus:
-        """Report up to which position all archives have the changes.
+        """Report the position up to which all archives contain the changes.
 
         Raises:
             ChangeLogOff: the change log is off.
@@ -157,7 +150,7 @@ class DaemonAdmin(AsyncAdmin):
         return await self._calls.call_leader(internal_rpc.ChangeLog.ReportArchived(archived=archived.to_message()))
 
     async def get_change_log(self) -> GetChangeLogResponse:
-        """Return the state of the change log on a majority, after all writes that were confirmed so far."""
+        """Return the change log's state as confirmed by a majority. It reflects all writes acknowledged so far."""
 
         def get_bounds(answer: GetChangeLogResponse) -> object:
             # The other fields change with each write, so two replicas rarely report the same values.
@@ -173,18 +166,18 @@ class DaemonAdmin(AsyncAdmin):
         return max(answers, key=get_progress)
 
     async def get_documents_digest(self, class_name: str) -> bytes:
-        """Return the digest that a majority has for a class of the database `system`."""
+        """Return the digest of a class in the `system` database, as confirmed by a majority."""
         call = internal_rpc.ChangeLog.GetDocumentsDigest(class_name=class_name)
         answers = await self._majority.read(call, f"the coordinator's documents of class {class_name}")
         return answers[0].digest
 
     async def get_replication(self) -> Replication:
-        """Return the role of the cluster on a majority, after all changes that were confirmed so far."""
+        """Return the cluster's role as confirmed by a majority. It reflects all changes acknowledged so far."""
         answers = await self._majority.read(internal_rpc.ChangeLog.GetReplication(), "the role of the cluster")
         return answers[0]
 
     async def apply_changes(self, request: ApplyChangesRequest) -> Replication:
-        """Give a standby changes from the archive. Raises StandbyStopped if one does not fit."""
+        """Apply archived changes to a standby. Raises StandbyStopped if a change does not match the standby's state."""
         return await self._calls.call_leader(internal_rpc.ChangeLog.ApplyChanges.with_request(request))
 
     async def change_role(self, request: ChangeRoleRequest) -> Replication:
@@ -194,11 +187,12 @@ class DaemonAdmin(AsyncAdmin):
     async def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False
     ) -> AsyncGenerator[WatchResponse, None]:
-        """Yield the changes of all databases, also hidden ones, and progress about each second.
+        """Yield the changes to all databases, including hidden ones, plus a progress update about once a second.
 
-        Answers have whole changes and no fragments, and a majority of the voters has confirmed each of them. Unlike
-        `AsyncDatabase.watch`, the stream ends if its node fails.
-        Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
+        Every response contains complete changes, never fragments, and has been confirmed by a majority of the voters.
+        Unlike `AsyncDatabase.watch`, the stream ends if its node fails.
+
+        Changes to users omit password and token hashes unless `with_secrets` is set, which only the archiver needs.
         """
         start = (await self.get_change_log()).log_end if after is None else after.to_message()
         request = WatchRequest(after=start, with_secrets=with_secrets)
@@ -211,11 +205,11 @@ class DaemonAdmin(AsyncAdmin):
         await self._calls.call_leader(internal_rpc.DatabaseRecovery.SetKeyOwners.with_request(request))
 
     async def publish_recovered(self, request: PublishRecoveredRequest) -> None:
-        """Check a recovered database, and give it its name.
+        """Verify a recovered database, and make it visible under its final name.
 
         Raises:
             DatabaseExists, RecoveredDatabaseDiffers, ...: the database is still hidden.
-            OutcomeUnknown: the answer was lost. The database may be published some seconds later.
+            OutcomeUnknown: the response was lost. The database may still be published a few seconds later.
         """
         await self._calls.call_leader(internal_rpc.DatabaseRecovery.PublishRecovered.with_request(request))
 

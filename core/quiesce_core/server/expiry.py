@@ -1,4 +1,4 @@
-"""When a certificate expires. This file is apart from the code that reads certificates, whose import takes 100 ms."""
+"""Certificate expiry times. Kept separate from the certificate parsing code, which takes 100 ms to import."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ EXPIRY_WARNING_MS = 30 * DAY_MS
 
 
 class CertificateExpiry(NamedTuple):
-    """When a certificate expires, and the first of the authorities in its chain. Unix milliseconds; 0: not known."""
+    """The expiry of a certificate, and the earliest expiry among its issuers, in Unix milliseconds (0 if unknown)."""
 
     certificate_name: str = ""
     certificate_expires_ms: int = 0
@@ -19,12 +19,12 @@ class CertificateExpiry(NamedTuple):
 
     @property
     def chain_expires_ms(self) -> int:
-        """The time from which other daemons refuse the certificate."""
+        """When other daemons start rejecting the certificate."""
         return self.authority_expires_ms if self.authority_ends_first else self.certificate_expires_ms
 
     @property
     def authority_ends_first(self) -> bool:
-        """Whether a new certificate of the same authority would last no longer."""
+        """Whether the authority expires no later than the certificate, so that reissuing it would not help."""
         return 0 < self.authority_expires_ms <= self.certificate_expires_ms
 
     def has_expired_authority(self, now_ms: int) -> bool:

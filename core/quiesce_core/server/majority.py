@@ -1,7 +1,7 @@
 """Reads that a majority of the voters must confirm, so that one damaged replica cannot mislead a coordinator.
 
 A linearizable read proves that a replica has applied the log, but not that its store is intact. A replica may have
-diverged a moment ago, and not know it yet. See docs/decisions/0191.
+diverged without having detected it yet. See docs/decisions/0191.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1.changes_pb2 import Change, WatchRequest, WatchResponse
 from quiesce_core.base import event_log
 
-# Only as many voters are asked as a majority needs. If they are silent for this long, one more is asked.
+# At first, only enough voters for a majority are queried. After this long without a response, another one is added.
 _HEDGE_DELAY_S = 0.25
 _MEMBERS_TTL_S = 5.0
-# Answers also differ if a write falls between them. So only repeated differences are an error.
+# A concurrent write can also make responses differ, so a mismatch is an error only after this many retries.
 MAX_COMPARISONS = 12
 
 
@@ -40,7 +40,7 @@ def compute_changes_digest(changes: Iterable[Change]) -> bytes:
 
 
 def compute_sequence_digest(values: Iterable[bytes]) -> bytes:
-    """Return a digest of some values, their order and their boundaries."""
+    """Return a digest of a sequence of values that also covers their order and boundaries."""
     digest = blake3()
     for value in values:
         digest.update(len(value).to_bytes(8) + value)
@@ -54,22 +54,25 @@ class _VoterAnswer(Generic[ResponseT]):
 
 
 class MajorityReader:
-    """Asks the voters of one cluster. A drained voter answers like any other."""
+    """Queries a cluster's voters, including drained ones, and compares their responses."""
 
     def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
-        # The addresses, in the order in which they are asked. Voters that have agreed lately come first.
+        # Voter addresses in query order. Voters that recently agreed with the majority come first.
         self._voters: list[str] = []
         self._voters_expire_s = -math.inf
 
     async def read(
         self, call: RpcCall[ResponseT], subject: str, get_key: Callable[[ResponseT], object] = lambda answer: answer
     ) -> list[ResponseT]:
-        """Return the answers of a majority, which all have the same key. Errors name the `subject`.
+        """Send a read to the voters, and return the matching responses of a majority.
+
+        Responses match if `get_key` returns equal values. Temporary errors are retried, and so are mismatches, since a
+        concurrent write can cause them. `subject` describes the data in error messages.
 
         Raises:
-            NoMajorityAgrees: a majority answers, but the answers differ.
-            QuiesceError: no majority has answered within the timeout of the client.
+            NoMajorityAgrees: a majority responded, but the responses kept differing.
+            QuiesceError: no majority responded within the client's timeout.
         """
         attempts = self._calls.new_retry_state(call.method.operation, Idempotency.READ_ONLY)
         comparisons = 0
@@ -79,11 +82,11 @@ class MajorityReader:
             try:
                 return await self._collect_agreement(
                     voters,
-                    len(voters) // 2 + 1,
-                    call,
-                    subject,
-                    get_key,
-                    timeout_s,
+                    required=len(voters) // 2 + 1,
+                    call=call,
+                    subject=subject,
+                    get_key=get_key,
+                    timeout_s=timeout_s,
                     tiebreak_s=_HEDGE_DELAY_S * 2**comparisons,
                 )
             except QuiesceError as error:
@@ -93,44 +96,50 @@ class MajorityReader:
                     await self._back_off_or_raise(attempts, error)
 
     async def stream_changes(self, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
-        """Yield the answers of `WatchAll` after `request.after`, each one after a majority has confirmed it.
+        """Stream the changes after `request.after`, yielding each response only once a majority has confirmed it.
 
-        One voter sends the changes, and the others compare a digest. If they do not confirm an answer, the next voter
-        sends it. If nodes fail after the first answer, the stream ends: they may restart from old disks, so an archiver
-        must compare the histories again.
+        One voter, the source, sends the changes, and the others compare a digest. If they disagree, the next voter
+        becomes the source. If a node fails in mid-stream, the stream ends instead of reconnecting, because nodes may
+        restart from old disks, and the archiver must then compare the histories again.
 
         Raises:
-            NoMajorityAgrees: the answer of no voter is confirmed.
-            QuiesceError: all voters refuse the request, or too few have answered within the timeout of the client.
+            NoMajorityAgrees: no voter's changes were confirmed.
+            QuiesceError: all voters rejected the request, or too few responded within the client's timeout.
         """
         attempts = self._calls.new_retry_state("the watch", Idempotency.READ_ONLY)
         while True:
             errors: list[QuiesceError] = []
-            has_answered = False
+            any_source_yielded = False
             for source in await self._list_voters():
-                has_source_answered = False
+                this_source_yielded = False
                 try:
                     async with contextlib.aclosing(self._stream_from(source, request, attempts)) as responses:
                         async for response in responses:
-                            has_answered = has_source_answered = True
+                            any_source_yielded = True
+                            this_source_yielded = True
                             yield response
+                            # Progress restarts the retry timeout.
                             attempts.started_s = time.monotonic()
                     return
                 except QuiesceError as error:
+                    # Try this source last from now on.
                     self._prefer_voters([voter for voter in self._voters if voter != source])
-                    if has_source_answered and _is_temporary(error):
+                    if this_source_yielded and _is_temporary(error):
                         return
                     if is_error(error, reasons.no_majority_agrees):
                         event_log.warning("the other replicas do not confirm the changes of a node", address=source)
                     errors.append(error)
-            if has_answered:
+
+            # Every voter failed as the source. Retry only if the stream has not started yet.
+            if any_source_yielded:
+                # Prefer to report a permanent error.
                 raise min(errors, key=_is_temporary)
             await self._back_off_or_raise(attempts, _choose_error(errors, len(errors)))
 
     async def _stream_from(
         self, source: str, request: WatchRequest, attempts: RetryState
     ) -> AsyncGenerator[WatchResponse, None]:
-        """Yield the confirmed answers of one voter, and advance `request.after`."""
+        """Yield one voter's responses as they are confirmed, advancing `request.after` past each one."""
         messages = self._calls.connections.read_stream(
             source,
             build_selector(internal_rpc.ChangeLog.WatchAll.with_request(request)),
@@ -146,11 +155,15 @@ class MajorityReader:
                 yield response
 
     async def _confirm_changes(self, source: str, request: WatchRequest, response: WatchResponse) -> None:
+        """Raise an error unless enough other voters confirm the changes from `source` to form a majority with it.
+
+        Each of these witnesses compares a digest of the response with the same range of its own change log.
+        """
         voters = await self._list_voters()
         witnesses = [voter for voter in voters if voter != source]
         if not witnesses:
             return
-        source_votes = len(voters) - len(witnesses)
+        source_votes = 1 if source in voters else 0
         call = internal_rpc.ChangeLog.ConfirmChanges(
             after=request.after,
             until=response.token.position,
@@ -160,33 +173,41 @@ class MajorityReader:
         )
         await self._collect_agreement(
             witnesses,
-            len(voters) // 2 + 1 - source_votes,
-            call,
-            f"the changes after log index {request.after.position.index}",
-            lambda answer: answer.confirmed or None,
-            self._calls.timeout_s,
+            required=len(voters) // 2 + 1 - source_votes,
+            call=call,
+            subject=f"the changes after log index {request.after.position.index}",
+            # None never matches, so witnesses that disagree cannot form a majority.
+            get_key=lambda answer: True if answer.confirmed else None,
+            timeout_s=self._calls.timeout_s,
             min_answers=0,
         )
 
     async def _collect_agreement(
         self,
         addresses: Sequence[str],
+        *,
         required: int,
         call: RpcCall[ResponseT],
         subject: str,
         get_key: Callable[[ResponseT], object],
         timeout_s: float,
-        *,
         min_answers: int = 1,
         tiebreak_s: float = math.inf,
     ) -> list[ResponseT]:
-        """Ask each node at most once, until `required` answers have the same key. The key None agrees with nothing.
+        """Query each node at most once, until `required` responses match, and return the matching responses.
 
-        A node that knows that its store is faulty abstains. If all other reachable nodes agree, each such node lowers
-        the required number by one, down to `min_answers`.
+        Responses match if `get_key` returns the same value, other than None. Only `required` nodes are queried at
+        first. Another is added whenever the pending nodes are slow, or all have responded without an agreement.
 
-        If enough nodes have answered, but differently, the remaining nodes get `tiebreak_s` to decide. The usual cause
-        is a write between two answers, and asking again is then faster than waiting for a node that hangs.
+        Once enough nodes have responded but disagree, the rest get `tiebreak_s` to break the tie. The usual cause is
+        a concurrent write, so a retry by the caller is faster than waiting for a hung node.
+
+        A node that knows its store is damaged abstains. If all other reachable nodes agree, each abstention lowers
+        `required` by one, but not below `min_answers`.
+
+        Raises:
+            NoMajorityAgrees: enough nodes responded, but they disagree about `subject`.
+            QuiesceError: too few nodes responded.
         """
 
         async def ask(address: str) -> _VoterAnswer[ResponseT] | QuiesceError:
@@ -213,20 +234,24 @@ class MajorityReader:
                     if key is not None and len(agreeing) >= required:
                         self._prefer_voters([other.address for other in agreeing])
                         return [other.response for other in agreeing]
+
                 if len(answers) >= required:
                     deadline_s = min(deadline_s, time.monotonic() + tiebreak_s)
-                if spare_addresses and not (done and pending):
+                needs_another_node = not done or not pending
+                if spare_addresses and needs_another_node:
                     pending.add(asyncio.create_task(ask(spare_addresses.pop(0))))
         finally:
             for task in pending:
                 task.cancel()
-        # Such nodes still acknowledge writes. Backups must not stop just when the fewest stores have those writes.
+
+        # Abstaining nodes still acknowledge writes. Backups must not stop when those writes have the fewest copies.
         abstentions = _count_abstentions(errors)
         keys = [get_key(answer.response) for answer in answers]
         is_undisputed = all(key is not None and key == keys[0] for key in keys)
         if is_undisputed and len(answers) >= max(required - abstentions, min_answers):
             return [answer.response for answer in answers]
-        # Some of these nodes may have been replaced.
+
+        # Refresh the voter list before the next attempt, because some of these nodes may have been replaced.
         self._voters_expire_s = -math.inf
         if len(answers) >= required:
             raise reasons.no_majority_agrees(subject=subject)
@@ -237,16 +262,17 @@ class MajorityReader:
             raise error
         self._voters_expire_s = -math.inf
         attempts.last_error = error
-        attempts.timeout_count += isinstance(error, DeadlineExceeded)
+        if isinstance(error, DeadlineExceeded):
+            attempts.timeout_count += 1
         attempts.contacted["a majority of the nodes"] = None
         await attempts.back_off()
 
     async def _list_voters(self) -> list[str]:
         if time.monotonic() >= self._voters_expire_s:
             member_list = await self._calls.call_any_node(rpc.Node.ListMembers())
-            # The order is random, so that a new archiver does not always return to a node that has ended the last one.
+            # Shuffle, so that a restarted archiver does not keep choosing the node that made its predecessor fail.
             members = self._calls.router.random.sample(list(member_list.members), len(member_list.members))
-            # The leader has the most work, so it is asked last.
+            # Query the leader last, because it is the busiest node.
             members.sort(key=lambda member: member.node_id == member_list.leader_id)
             previous_order = self._voters
             self._voters = [member.address for member in members if not member.learner]
@@ -260,7 +286,7 @@ class MajorityReader:
 
 
 def _count_abstentions(errors: Sequence[QuiesceError]) -> int:
-    """Return how many nodes abstain. Return 0 if a node with a healthy store has refused, because it may disagree."""
+    """Count the abstaining nodes, or return 0 if a node with a healthy store refused, because it might disagree."""
     refusals = [
         error for error in errors if not (is_unanswered(error) or is_error(error, reasons.awaiting_replacement))
     ]
@@ -273,9 +299,9 @@ def _is_temporary(error: QuiesceError) -> bool:
 
 
 def _choose_error(errors: Sequence[QuiesceError], node_count: int) -> QuiesceError:
-    """Return a refusal only if at least half of the nodes have refused. Otherwise the others may still agree later."""
+    """Choose the error to report. It is permanent only if at least half of the nodes returned a permanent error."""
     refusals = [error for error in errors if not _is_temporary(error)]
     if 2 * len(refusals) >= node_count:
         return refusals[-1]
-    # A node that has answered, for example with NoLeader, explains more than one that is down.
+    # Prefer a temporary error from a node that responded, such as NoLeader, which explains more than no response.
     return min(errors, key=lambda error: (not _is_temporary(error), is_unanswered(error)))

@@ -1,7 +1,7 @@
-"""What a server measures: how long calls take, and the number of requests by method and result.
+"""Measures a server's call latencies, and counts its requests by method and status.
 
-The latencies of clients are histograms, which can be added for several nodes. A backup watches them.
-The number of calls in each second is kept for longer, for the chart of the status page.
+Client latencies are kept as histograms, which can be summed across nodes. Backups monitor them to see their impact on
+clients. Per-second call counts are retained for longer, for the status page's chart.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from quiesce_core.server.calls import Context
 
 @dataclass(frozen=True, slots=True)
 class Latencies:
-    """Number of calls by upper bound of their latency in microseconds. Histograms may have different bounds."""
+    """A latency histogram that maps upper bounds in microseconds to call counts. Bounds may vary between histograms."""
 
     counts: Mapping[int, int] = field(default_factory=dict)
 
     @classmethod
     def from_proto(cls, message: LatencyHistogram) -> Latencies:
-        """Return the histogram in a message. If its lists differ in length, the surplus values are ignored."""
+        """Convert a protobuf histogram. If its two lists differ in length, the extra values are ignored."""
         return cls(dict(zip(message.upper_us, message.calls, strict=False)))
 
     def to_proto(self) -> LatencyHistogram:
@@ -48,7 +48,7 @@ class Latencies:
         return sum(self.counts.values())
 
     def compute_quantile_us(self, quantile: float) -> int:
-        """Return the latency in microseconds that a `quantile` of the calls did not exceed; 0 if there are no calls."""
+        """Return a latency quantile in microseconds, such as p99 for 0.99, or 0 if there were no calls."""
         rank = math.ceil(quantile * self.calls)
         cumulative_calls = 0
         for bound in sorted(self.counts):
@@ -61,9 +61,9 @@ class Latencies:
         return Latencies(Counter(self.counts) + Counter(other.counts))
 
 
-# Latencies are kept for this number of seconds.
+# How long the per-second histograms are kept.
 RETAINED_S = 10
-# Buckets per factor of two, as a power of two. The upper bound of a bucket is at most 1/16 above the measured value.
+# Each power of two is split into 16 buckets, so a bucket's upper bound is at most 1/16 above the measured value.
 _SUB_BUCKET_BITS = 4
 _SUB_BUCKETS = 1 << _SUB_BUCKET_BITS
 # About two minutes. No call may take that long.
@@ -71,7 +71,7 @@ _MAX_US = (1 << 27) - 1
 
 
 def find_bucket(latency_us: int) -> int:
-    """Return the number of the bucket for a latency in microseconds. There are fewer than 400 buckets."""
+    """Return the bucket index for a latency in microseconds. There are fewer than 400 buckets."""
     latency_us = min(latency_us, _MAX_US)
     shift = latency_us.bit_length() - _SUB_BUCKET_BITS - 1
     return latency_us if shift <= 0 else (shift << _SUB_BUCKET_BITS) + (latency_us >> shift)
@@ -86,24 +86,25 @@ def compute_upper_bound_us(bucket: int) -> int:
 
 
 class RecentLatencies:
-    """Latencies of one kind of call, by the second in which the call ended.
+    """Recent latencies for one kind of call, grouped by the second in which each call finished.
 
-    `now_s` must come from a monotonic clock. `merge_between` counts in the seconds of the same clock.
+    All times must come from the same monotonic clock.
     """
 
     def __init__(self) -> None:
-        # When the last call ended.
+        # When the most recent call finished.
         self.last_call_s = -math.inf
         self._second = 0
         self._counts: dict[int, int] = {}
-        # Seconds without calls have no entry.
+        # Pairs of a second and its call counts by bucket index. Seconds without calls have no entry.
         self._seconds: deque[tuple[int, dict[int, int]]] = deque(maxlen=RETAINED_S + 1)
-        # The number of calls in the seconds before `_second`, which is kept for longer than their histograms.
+        # Pairs of a second before `_second` and its total call count. These are kept longer than the histograms.
         self._calls_by_second: deque[tuple[int, int]] = deque(maxlen=REQUEST_RATE_S)
 
     def record_latency(self, seconds: float, now_s: float, calls: int = 1) -> None:
-        """Count calls that took `seconds` and ended at `now_s`."""
-        self.last_call_s, second = now_s, int(now_s)
+        """Record calls that each took `seconds` and finished at `now_s`."""
+        self.last_call_s = now_s
+        second = int(now_s)
         if second != self._second:
             self._calls_by_second.append((self._second, sum(self._counts.values())))
             self._second = second
@@ -113,7 +114,7 @@ class RecentLatencies:
         self._counts[bucket] = self._counts.get(bucket, 0) + calls
 
     def merge_between(self, first_second: int, last_second: int) -> Latencies:
-        """Return the calls that ended from second `first_second` to second `last_second`, both included."""
+        """Return a histogram of the calls that finished from `first_second` to `last_second`, inclusive."""
         total: dict[int, int] = {}
         for second, counts in self._seconds:
             if first_second <= second <= last_second:
@@ -123,14 +124,14 @@ class RecentLatencies:
         return Latencies(total)
 
     def count_calls(self, seconds: range) -> list[int]:
-        """Return the number of calls that ended in each of these seconds."""
+        """Return the number of calls that finished in each of these seconds."""
         calls_by_second = dict(self._calls_by_second)
         calls_by_second[self._second] = sum(self._counts.values())
         return [calls_by_second.get(second, 0) for second in seconds]
 
 
 class ClientLatencies:
-    """The latencies of client reads and writes. `requests` counts the requests of the server for its metrics."""
+    """The latencies of client reads and writes. `requests` holds the server's request counters for its metrics."""
 
     def __init__(self, requests: RequestCounts | None = None) -> None:
         self.requests = requests or RequestCounts()
@@ -139,9 +140,9 @@ class ClientLatencies:
         self._started_s = _clock()
 
     def build_request_rate(self, seconds: int, now_s: float) -> RequestRate:
-        """Return the number of calls in each of the last complete seconds, as far as they are known."""
+        """Return per-second call counts for up to `seconds` of history, excluding the current, incomplete second."""
         current_second = int(now_s)
-        # An earlier process may have served calls, so the time before the start must not look idle.
+        # Omit the time before startup instead of showing it as idle, because a previous process may have served calls.
         first_second = max(current_second - min(seconds, REQUEST_RATE_S), math.ceil(self._started_s))
         period = range(first_second, current_second)
         return RequestRate(
@@ -151,10 +152,11 @@ class ClientLatencies:
         )
 
     def build_latency_response(self, since: int, now_s: float) -> GetClientLatencyResponse:
-        """Return the latencies of the complete seconds after `since`, as far as they are kept."""
+        """Return the latencies for all complete seconds after `since` that are still retained."""
         last_second = int(now_s) - 1
-        # If `since` is in the future, the machine was restarted and its clock has begun again.
-        first_second = max(since + 1 if since <= last_second else 0, last_second - RETAINED_S + 1)
+        # If `since` is in the future, a reboot has reset the monotonic clock.
+        first_requested_second = since + 1 if since <= last_second else 0
+        first_second = max(first_requested_second, last_second - RETAINED_S + 1)
         return GetClientLatencyResponse(
             second=max(0, last_second),
             seconds=max(0, last_second - first_second + 1),
@@ -164,37 +166,39 @@ class ClientLatencies:
 
 
 OK = grpc.StatusCode.OK.name
-# The callers of these calls have waited until the end, until they gave up, or until their deadline.
+# Only these outcomes count towards latency: the caller waited for the result, gave up, or reached its deadline.
 _LATENCY_CODES = {OK, grpc.StatusCode.CANCELLED.name, grpc.StatusCode.DEADLINE_EXCEEDED.name}
-# The upper bounds of the histogram. Each of them is a time series for each method and node.
+# The Prometheus histogram's upper bounds. Each bound adds one time series per method and node.
 BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0)
 _clock = time.monotonic
-# Whether the latency of the running call counts. Its handler sets this after it has read the request.
+# Whether the current call counts towards client latency. Set once its request has been read.
 IS_CLIENT_CALL: ContextVar[bool] = ContextVar("is_client_call", default=True)
-# Where the latency of the running call belongs, and when the call arrived. None: it is not measured, or is recorded.
+# Where to record the current call's latency, and its arrival time. None if it is not measured or already recorded.
 _UNANSWERED_CALL: ContextVar[tuple[RecentLatencies, float] | None] = ContextVar("unanswered_call", default=None)
 
 
 def record_first_answer() -> None:
-    """Record how long the caller of the running call has waited. The later answers of a stream do not count."""
-    if (call := _UNANSWERED_CALL.get()) is not None and IS_CLIENT_CALL.get():
-        (latencies, started_s), now_s = call, _clock()
+    """Record the current call's latency, at most once. For a stream, this is the time to the first response."""
+    call = _UNANSWERED_CALL.get()
+    if call is not None and IS_CLIENT_CALL.get():
+        latencies, started_s = call
+        now_s = _clock()
         latencies.record_latency(now_s - started_s, now_s)
         _UNANSWERED_CALL.set(None)
 
 
 def is_client_request(request: Any) -> bool:
-    """Return whether the latency of a request counts. A coordinator must not measure its own calls."""
+    """Return whether a request counts towards client latency. Coordinators' calls to the system database do not."""
     return getattr(request, "database", "") != SYSTEM
 
 
 class MethodCounts:
-    """The requests to one method."""
+    """Request counters and a duration histogram for one method."""
 
     def __init__(self) -> None:
-        # By the name of the gRPC status code.
+        # Keyed by the name of the gRPC status code.
         self.codes: dict[str, int] = {}
-        # By the index in BUCKETS_S. The last element counts longer requests.
+        # One count per bound in BUCKETS_S, plus one for slower requests.
         self.buckets = [0] * (len(BUCKETS_S) + 1)
         self.seconds = 0.0
 
@@ -207,9 +211,9 @@ class MethodCounts:
     def wrap_with_metrics(
         self, handler: Callable[[Any, Context], Awaitable[Any]], latencies: RecentLatencies | None = None
     ) -> Callable[[Any, Context], Awaitable[Any]]:
-        """Return a handler that also counts its calls, and records how long callers have waited in `latencies`.
+        """Wrap a handler to count its calls by status and duration, and optionally to record client `latencies`.
 
-        Refused and failed calls are not recorded there, because many fast refusals would hide slow calls.
+        Rejected and failed calls are left out of `latencies`, because many fast rejections would hide the slow calls.
         """
 
         async def measure_call(request: Any, context: Context) -> Any:
@@ -230,13 +234,13 @@ class MethodCounts:
 
 
 class RequestCounts:
-    """The requests to all methods that were called, by names such as `Records/Get`."""
+    """The request counters of every method called so far, keyed by names such as `Records/Get`."""
 
     def __init__(self) -> None:
         self._methods: dict[str, MethodCounts] = {}
 
     def get_method_counts(self, method: str) -> MethodCounts:
-        """Return the counts of a method. It must exist: callers can invent any number of names."""
+        """Return a method's counters, creating them if needed. Pass only real methods, to keep memory bounded."""
         if (counts := self._methods.get(method)) is None:
             counts = self._methods[method] = MethodCounts()
         return counts
@@ -246,7 +250,7 @@ class RequestCounts:
 
 
 def get_cancellation_code(context: Context) -> str:
-    """Return the status code of a call that was cancelled, by its caller or because its deadline has passed."""
+    """Return the status name for a cancelled call: DEADLINE_EXCEEDED if it timed out, or else CANCELLED."""
     code = grpc.StatusCode.DEADLINE_EXCEEDED if context.time_remaining() == 0 else grpc.StatusCode.CANCELLED
     return code.name
 
@@ -255,5 +259,5 @@ def _get_status_code(error: BaseException, context: Context) -> str:
     if isinstance(error, asyncio.CancelledError):
         return get_cancellation_code(context)
     code: Any = context.code()
-    # gRPC answers UNKNOWN if a handler raises an error of another kind.
+    # gRPC responds with UNKNOWN if a handler raises an exception without setting a status.
     return code.name if isinstance(code, grpc.StatusCode) else grpc.StatusCode.UNKNOWN.name

@@ -1,9 +1,11 @@
-"""Reads requests in a bounded amount of memory, so that no connection delays the others.
+"""Reads gRPC requests in bounded memory, without letting a slow connection delay the others.
 
-The size of a request is unknown until it has arrived. But a small request arrives together with its call. A request
-that takes longer than LATE_AFTER_S is called late: it is large, the network is slow, or it never comes.
-Once a handler reads, gRPC buffers the whole message, and Python cannot set its memory quota. So only a few calls may
-read at a time.
+Once a handler starts reading, gRPC buffers the whole message, and its memory quota cannot be set from Python. The size
+is unknown until the message has arrived, so we limit how many calls may read at a time.
+
+A small request arrives together with its call. A request that takes longer than LATE_AFTER_S is called *late*: it is
+large, the network is slow, or the client will never send it. Its connection is then *suspect* for a while. Late
+requests and suspect connections use separate pools, which keeps the main pool available for everyone else.
 """
 
 from __future__ import annotations
@@ -16,127 +18,136 @@ from quiesce.limits import (
     RECEIVE_SLOTS,
     RECEIVE_SLOTS_PER_CONNECTION,
     RECEIVE_SLOTS_SUSPECT,
-    STRANGER_REQUEST_S,
+    UNAUTHENTICATED_REQUEST_S,
 )
 from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import AdmissionController, CallerClass, EvictableBlock, Slot
 
 LATE_AFTER_S = 0.25
-# A late request is given up if it has not arrived after this time.
+# How much longer an authenticated caller's late request may take before the call is aborted.
 RECEIVE_TIMEOUT_S = 30.0
-# A call is refused if it waits longer than this until its request can be read.
+# How long a call may wait for a receive slot before it is refused.
 SLOT_TIMEOUT_S = 5.0
-# After a late request, its connection is suspect for this time.
+# How long a connection stays suspect after a late request.
 SUSPECT_S = 5.0
 
 
-class _Turns(asyncio.Semaphore):
-    """Only a few calls of one connection compete for a slot. So the connections of a principal take turns."""
+class _ConnectionPermits(asyncio.Semaphore):
+    """Limits how many of a connection's calls compete for receive slots, so that a user's connections take turns."""
 
-    # The calls that have a turn, wait for one, or are late.
+    # The number of calls that hold a permit, are waiting for one, or are late.
     call_count = 0
 
 
-class _Reading:
-    """A request that is being read. Until it is late, it also holds one of the turns of its connection."""
+class _PendingRead:
+    """A request that is being read. It holds a pool slot and, until it becomes late, a permit of its connection."""
 
-    __slots__ = ("call", "slot", "started_s", "timeout", "turns")
+    __slots__ = ("call", "permits", "slot", "started_s", "timeout")
 
-    def __init__(self, call: EvictableBlock, slot: Slot, turns: _Turns, started_s: float) -> None:
+    def __init__(self, call: EvictableBlock, slot: Slot, permits: _ConnectionPermits, started_s: float) -> None:
         self.call = call
         self.slot = slot
-        self.turns = turns
+        self.permits = permits
         self.started_s = started_s
         self.timeout: asyncio.TimerHandle | None = None
 
 
 class RequestReader:
-    """The slots in which a server reads requests. A waiting call takes no more memory than its HTTP/2 window.
+    """Limits how many requests a server reads at a time. A waiting call buffers no more than its HTTP/2 window.
 
-    A late request moves to another pool, and its connection is suspect for some time. Suspect connections have a
-    separate pool, so that they do not delay the others.
+    A read starts in the `prompt` pool, or in the `suspect` pool if its connection was recently slow. If it takes too
+    long, it moves to the `late` pool.
     """
 
     def __init__(self, admission: AdmissionController) -> None:
-        # With two slots, one address cannot delay the health checks of another one.
-        self.prompt = admission.create_pool("receive_slots", RECEIVE_SLOTS, stranger_share=0.2)
+        # Unauthenticated callers get two slots, so that one address cannot delay health checks from another.
+        self.prompt = admission.create_pool("receive_slots", RECEIVE_SLOTS, unauthenticated_share=0.2)
         self.suspect = admission.create_pool("suspect_receive_slots", RECEIVE_SLOTS_SUSPECT)
         self.late = admission.create_pool("late_requests", LATE_REQUESTS)
         self._suspect_until: dict[str, float] = {}
-        self._turns: dict[str, _Turns] = {}
-        # The requests that are not late yet, the oldest first.
-        self._readings: dict[_Reading, None] = {}
-        # One timer finds the late ones among all requests. It runs while requests are being read.
+        self._permits: dict[str, _ConnectionPermits] = {}
+        # An ordered set of the reads that are not late yet, oldest first.
+        self._readings: dict[_PendingRead, None] = {}
+        # A single timer detects late requests for all calls. It runs only while requests are being read.
         self._timer: asyncio.TimerHandle | None = None
 
     async def read_request(self, context: Context, call: EvictableBlock) -> Any:
-        """Return the request of a call. If the request is late and must give way, interrupt the running block `call`.
+        """Read a call's request. If the request is late and times out or is evicted, the `call` block is interrupted.
 
         Raises:
             ServerOverloaded: no slot became free in time.
         """
-        if (turns := self._turns.get(call.slot.connection)) is None:
-            turns = self._turns[call.slot.connection] = _Turns(RECEIVE_SLOTS_PER_CONNECTION)
-        turns.call_count += 1
+        if (permits := self._permits.get(call.slot.connection)) is None:
+            permits = self._permits[call.slot.connection] = _ConnectionPermits(RECEIVE_SLOTS_PER_CONNECTION)
+        permits.call_count += 1
         reading = None
         try:
-            reading = await self._begin_reading(call, turns)
+            reading = await self._begin_reading(call, permits)
             return await context.read()
         finally:
-            turns.call_count -= 1
+            permits.call_count -= 1
             if reading is not None:
                 self._release(reading)
 
-    async def _begin_reading(self, call: EvictableBlock, turns: _Turns) -> _Reading:
+    async def _begin_reading(self, call: EvictableBlock, permits: _ConnectionPermits) -> _PendingRead:
+        """Wait until a call may read its request, then register the read with the timer that detects slow requests.
+
+        The call needs one of its connection's permits, and then a server-wide receive slot. Connections that were
+        recently slow take that slot from a separate pool. Raises ServerOverloaded after SLOT_TIMEOUT_S in total.
+        """
         loop = asyncio.get_running_loop()
         principal = call.slot.principal
         deadline_s = loop.time() + SLOT_TIMEOUT_S
-        if turns.call_count <= RECEIVE_SLOTS_PER_CONNECTION:
-            # This does not wait, and a timeout is expensive.
-            await turns.acquire()
+        if permits.call_count <= RECEIVE_SLOTS_PER_CONNECTION:
+            # A permit is certainly free, so skip the cost of setting up a timeout.
+            await permits.acquire()
         else:
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    await turns.acquire()
+                    await permits.acquire()
             except TimeoutError:
                 raise self.prompt.refuse(principal) from None
+
         now_s = loop.time()
-        pool = self.suspect if self._suspect_until.get(call.slot.connection, 0.0) > now_s else self.prompt
+        is_suspect = self._suspect_until.get(call.slot.connection, 0.0) > now_s
+        pool = self.suspect if is_suspect else self.prompt
         if (slot := pool.try_acquire(principal)) is None:
             try:
                 slot = await pool.wait_and_acquire(principal, deadline_s - now_s)
             except BaseException:
-                turns.release()
+                permits.release()
                 raise
             now_s = loop.time()
-        reading = _Reading(call, slot, turns, now_s)
+
+        reading = _PendingRead(call, slot, permits, now_s)
         self._readings[reading] = None
         if self._timer is None:
             self._timer = loop.call_later(LATE_AFTER_S, self._detect_late_requests)
         return reading
 
-    def _release(self, reading: _Reading) -> None:
+    def _release(self, reading: _PendingRead) -> None:
         reading.slot.release()
         if reading in self._readings:
             del self._readings[reading]
-            reading.turns.release()
+            reading.permits.release()
         elif reading.timeout is not None:
             reading.timeout.cancel()
 
     def _detect_late_requests(self) -> None:
-        """Find the requests that take long, and look again when the next one would."""
+        """Schedule overdue reads for demotion, or set the timer for when the oldest read will become overdue."""
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self._timer = None
-        self._turns = {connection: turns for connection, turns in self._turns.items() if turns.call_count}
-        if overdue := [reading for reading in self._readings if reading.started_s + LATE_AFTER_S <= now_s]:
-            # If the loop was busy all the time, they may have arrived. Their readers must get the chance to run first.
+        self._permits = {connection: permits for connection, permits in self._permits.items() if permits.call_count}
+        overdue = [reading for reading in self._readings if reading.started_s + LATE_AFTER_S <= now_s]
+        if overdue:
+            # If the event loop was blocked, these requests may already have arrived. Let their readers run first.
             self._timer = loop.call_later(LATE_AFTER_S / 10, self._demote_late_requests, overdue)
         elif self._readings:
             oldest_s = next(iter(self._readings)).started_s
             self._timer = loop.call_later(oldest_s + LATE_AFTER_S - now_s, self._detect_late_requests)
 
-    def _demote_late_requests(self, overdue: list[_Reading]) -> None:
+    def _demote_late_requests(self, overdue: list[_PendingRead]) -> None:
         now_s = asyncio.get_running_loop().time()
         self._suspect_until = {connection: until for connection, until in self._suspect_until.items() if until > now_s}
         for reading in overdue:
@@ -145,8 +156,8 @@ class RequestReader:
                 self._move_to_late_pool(reading)
         self._detect_late_requests()
 
-    def _move_to_late_pool(self, reading: _Reading) -> None:
-        """Give a request more time. If too many are late, this one or another one ends."""
+    def _move_to_late_pool(self, reading: _PendingRead) -> None:
+        """Move a slow read to the late pool, with a new timeout. If that pool is full, abort this call or another."""
         principal = reading.call.slot.principal
         connection = reading.call.slot.connection
 
@@ -160,5 +171,7 @@ class RequestReader:
         if (slot := self.late.try_acquire(principal, connection=connection, evict=evict)) is None:
             refuse()
             return
-        timeout_s = STRANGER_REQUEST_S if principal.caller_class == CallerClass.STRANGER else RECEIVE_TIMEOUT_S
-        reading.slot, reading.timeout = slot, asyncio.get_running_loop().call_later(timeout_s, refuse)
+        is_unauthenticated = principal.caller_class == CallerClass.UNAUTHENTICATED
+        timeout_s = UNAUTHENTICATED_REQUEST_S if is_unauthenticated else RECEIVE_TIMEOUT_S
+        reading.slot = slot
+        reading.timeout = asyncio.get_running_loop().call_later(timeout_s, refuse)

@@ -1,7 +1,7 @@
-"""Refuses the calls that belong on the primary, if this cluster is a standby or is demoted.
+"""Rejects primary-only calls on a standby or demoted cluster.
 
-Such a call would have no effect on the primary, as a revocation of a token, or would change the primary's backups. The
-proto files decide which methods these are: see `StandbyRule`. The state machine refuses the changes of databases.
+Such a call would either fail to reach the primary (revoking a token, for example), or modify the primary's backups. The
+proto files mark these methods with a `StandbyRule`. Changes to databases are rejected by the state machine instead.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quiesce_core.server.access import get_method_options
 from quiesce_core.server.admission import RequestHook
 
 _ALLOWED_RIGHTS = {
-    # The health checks and the reflection of gRPC.
+    # gRPC's health and reflection services.
     access_pb2.RIGHT_UNSPECIFIED,
     # Each cluster has its own nodes, coordinators and jobs.
     access_pb2.RIGHT_MEMBERS,
@@ -40,7 +40,7 @@ _ALLOWED_RIGHTS = {
 
 
 def get_standby_rule(method: str) -> StandbyRule.ValueType:
-    """Return the rule for a method, given as `/package.Service/Method`. A new kind of change is refused by default."""
+    """Return the standby rule for `/package.Service/Method`. New kinds of mutating calls are rejected by default."""
     options = get_method_options(method)
     if rule := options.Extensions[access_pb2.standby_rule]:
         return rule
@@ -51,9 +51,9 @@ def get_standby_rule(method: str) -> StandbyRule.ValueType:
 
 
 def build_role_check(read_replication: Callable[[], Awaitable[Replication]], method: str) -> RequestHook | None:
-    """Return the check for the requests of a method, or None if every cluster accepts them.
+    """Return a request hook that checks the cluster's role, or None if the method is allowed in every role.
 
-    The check raises ReadOnlyCluster, or the errors of `read_replication`.
+    The hook raises ReadOnlyCluster, or any error from `read_replication`.
     """
     rule = get_standby_rule(method)
     if rule == STANDBY_RULE_ALLOW:

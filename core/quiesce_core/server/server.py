@@ -1,4 +1,4 @@
-"""Creates all gRPC servers, with health service, reflection and limits."""
+"""`RpcServer`, the base of every gRPC port in Quiesce. It adds health checks, reflection and admission control."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def open_listening_socket(address: str) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family)
     try:
-        # With this option, old connections that still close do not block the address.
+        # Allow binding while connections from a previous process are still in TIME_WAIT.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((host, port))
         listener.listen()
@@ -56,14 +56,14 @@ def check_address_free(address: str) -> None:
 class RpcServer:
     """A gRPC server that reports its health by service name.
 
-    Add services to `grpc`, which admits their calls, or to a separate `create_intake`. Services create their own
-    pools with `admission`.
+    Register services with the `grpc` attribute, which applies admission control, or with a separate intake from
+    `create_intake`. Services can create their own resource pools through `admission`.
 
     Args:
         address: `host:port` to listen on. Port 0 selects a free port.
-        credentials: returns the certificate of the port; None: plain text.
-        make_authorizer: returns what checks the callers; None: everybody may call everything.
-        translate_error: for the services of `grpc`, as in `Intake`.
+        credentials: returns the TLS credentials, or None to disable TLS.
+        make_authorizer: returns the authorizer, or None to allow all calls.
+        translate_error: passed to the `Intake` behind the `grpc` attribute.
     """
 
     def __init__(
@@ -73,17 +73,21 @@ class RpcServer:
         make_authorizer: Callable[[], Authorizer | None] = tls.create_authorizer,
         translate_error: ErrorTranslator | None = None,
     ) -> None:
+        """Create the gRPC server with its authorization and resource limits. It does not listen until it is started."""
         self.address = address
         self._credentials = credentials
         connections = ("grpc.max_allowed_incoming_connections", reserve_connection_limit())
         self._server = grpc.aio.server(options=[*SERVER_OPTIONS, connections])
         self.authorizer = make_authorizer()
         self.requests = RequestCounts()
+
         self.admission = AdmissionController(address)
         self.pools = ServerPools(self.admission)
         calls = self.admission.create_pool("calls", OPEN_CALLS)
+        # The intake wraps every handler in admission control. `grpc` exposes it as a server to register services with.
         self.intake = self.create_intake(calls, translate_error=translate_error)
         self.grpc = self.intake.as_server
+
         # A gRPC server cannot be started a second time.
         self.is_stopped = False
         self._port: int | None = None
@@ -91,45 +95,45 @@ class RpcServer:
         self._health = HealthServicer()
 
     def create_intake(self, calls: Pool, **options: Any) -> Intake:
-        """Return an intake for services with their own pool of calls. The options are those of `Intake`."""
+        """Return an intake for services that need their own pool of calls. `options` are passed to `Intake`."""
         return Intake(self._server, self.pools, calls, authorizer=self.authorizer, requests=self.requests, **options)
 
     async def set_serving(self, service: str, serving: bool) -> None:
-        """Set the health status of `service`. The name "" stands for the whole process."""
+        """Set the health status of `service`. The empty name refers to the whole server."""
         status = health_pb2.HealthCheckResponse.SERVING if serving else health_pb2.HealthCheckResponse.NOT_SERVING
         await self._health.set(service, status)
 
     def listen(self) -> int:
-        """Bind the address, and return the port. Calls wait until `start`.
+        """Bind the address if it is not bound yet, and return the port. Incoming calls wait until `start`.
 
         Raises:
             AddressInUse: the address is in use, or does not belong to this machine.
         """
-        if self._port is None:
-            # Check this first, because gRPC would print its own message to standard error.
-            check_address_free(self.address)
-            try:
-                credentials = self._credentials()
-                port = (
-                    self._server.add_insecure_port(self.address)
-                    if credentials is None
-                    else self._server.add_secure_port(self.address, credentials)
-                )
-            except RuntimeError as error:
-                raise reasons.address_in_use(address=self.address, detail=str(error)) from error
-            if port == 0:
-                raise reasons.address_in_use(address=self.address, detail="the bind was refused")
-            self._port = port
-        return self._port
+        if self._port is not None:
+            return self._port
+        # Check this first, because gRPC would print its own message to standard error.
+        check_address_free(self.address)
+        try:
+            credentials = self._credentials()
+            if credentials is None:
+                port = self._server.add_insecure_port(self.address)
+            else:
+                port = self._server.add_secure_port(self.address, credentials)
+        except RuntimeError as error:
+            raise reasons.address_in_use(address=self.address, detail=str(error)) from error
+        if port == 0:
+            raise reasons.address_in_use(address=self.address, detail="could not bind to the address")
+        self._port = port
+        return port
 
     async def start(self, services: Iterable[str]) -> int:
-        """Start to answer calls, and return the port. `services` are the full names of the services, for reflection.
+        """Start serving, and return the port. `services` lists the full service names to advertise through reflection.
 
         Raises:
             AddressInUse: the address is in use, or does not belong to this machine.
         """
         names = [*services, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME]
-        # These come last, because gRPC asks the services for the handler of a call in the order of their addition.
+        # Register these last, because gRPC searches the services in registration order on every call.
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self.grpc)
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(names), self.grpc)
         port = self.listen()
@@ -139,7 +143,7 @@ class RpcServer:
         return port
 
     async def stop(self, grace_s: float) -> None:
-        """Refuse new calls, and cancel the calls that still run after `grace_s` seconds."""
+        """Stop accepting calls, and cancel any that are still running after `grace_s` seconds."""
         if self._reauthorize_task is not None:
             self._reauthorize_task.cancel()
         await self._health.enter_graceful_shutdown()
@@ -148,9 +152,9 @@ class RpcServer:
 
 
 def reserve_connection_limit() -> int:
-    """Return the maximum number of connections. If the process may open too few files, raise that limit first.
+    """Raise the open file limit if necessary, and return how many connections the server can accept.
 
-    Many systems start processes with a limit of 1,024 open files, but permit far more.
+    Many systems have a soft limit of 1,024 open files, but a far higher hard limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     required_files = CONNECTIONS + RESERVED_FILES

@@ -1,13 +1,13 @@
-"""Fair shares of everything that a server has little of: connections, calls, views, log-ins, uploads and memory.
+"""Shares a server's limited resources fairly among callers: connections, calls, views, logins, uploads and memory.
 
-Each such resource is a `Pool`. A `Principal` takes a `Slot` from it, and keeps the slot until its work has ended.
-All pools have the same rules, because a fixed quota either wastes most of a pool, or does not protect the fifth user:
+Each resource is a `Pool`. A caller, identified by a `Principal`, acquires a `Slot` and holds it until its work is done.
+A fixed per-user quota would either waste most of a pool or let a few users fill it, so all pools use these rules:
 
-1. Daemons have a reserve, and so have administrators. Strangers together get a small part.
-2. A principal leaves an eighth of what it could take. So the next principal finds free capacity.
-3. If a principal gets nothing, a principal that holds more loses a slot, if that slot can be evicted.
+1. Daemons and administrators each have reserved capacity. Unauthenticated callers together get only a small share.
+2. A principal may take at most 7/8 of the capacity available to it, so some is always left for the next principal.
+3. If a principal cannot get a slot, an evictable slot is taken from a principal that holds more.
 
-The rules read no clock and do no I/O. A pool has no lock: threads that share one need their own.
+The rules use no clock and no I/O. Pools are not thread-safe, so threads that share one must provide their own lock.
 """
 
 from __future__ import annotations
@@ -26,63 +26,73 @@ from quiesce.errors import QuiesceError, ServerOverloaded
 Result = TypeVar("Result")
 Item = TypeVar("Item")
 
-# Each of the two reserves is this part of a pool.
+# The reserves for daemons and for administrators are each 1/16 of a pool.
 _RESERVE_DIVISOR = 16
-# A principal may hold this many times what it leaves free (Choudhury and Hahne, "Dynamic queue length thresholds").
+# A principal may hold this multiple of the remaining free capacity (Choudhury and Hahne, "Dynamic queue length
+# thresholds").
 _HELD_PER_FREE = 7
-_STRANGER_SHARE = 1 / 8
-# The principals of one class whose refusals a pool counts by name. Each is a time series.
+_UNAUTHENTICATED_SHARE = 1 / 8
+# How many principals per class get their own refusal counter. This is bounded because each becomes a time series.
 _NAMED_REFUSALS = 20
 _OTHER_PRINCIPALS = "(others)"
 _RETRY_MS = 100
 
 
 class CallerClass(IntEnum):
-    """A class may use the reserves of the classes below it, and evict their slots."""
+    """A caller's priority. A higher class may use the reserves of lower classes, and evict their slots."""
 
-    STRANGER = 0
+    UNAUTHENTICATED = 0
     USER = 1
     ADMINISTRATOR = 2
     DAEMON = 3
 
+    @property
+    def metric_label(self) -> str:
+        """The value of the `class` label in metrics. These values must stay stable, because queries may use them."""
+        return "stranger" if self is CallerClass.UNAUTHENTICATED else self.name.lower()
 
-# Access to the member of an enum is slow, and each call needs these several times.
-_STRANGER, _, _ADMINISTRATOR, _DAEMON = CallerClass
+
+# Enum member lookups are slow, and every call needs these several times.
+_UNAUTHENTICATED = CallerClass.UNAUTHENTICATED
+_ADMINISTRATOR = CallerClass.ADMINISTRATOR
+_DAEMON = CallerClass.DAEMON
 
 
 class Principal(NamedTuple):
-    """The owner of a share: a daemon, a user, or the address of a caller without a token."""
+    """The identity that resource usage is charged to: a daemon, a user, or an unauthenticated caller's address."""
 
     caller_class: CallerClass
     name: str
 
     @classmethod
     def from_address(cls, host: str) -> Principal:
-        """Return the stranger at an IP address. One machine can have a whole IPv6 network, so that counts as one."""
+        """Return an unauthenticated principal. An IPv6 /64 counts as one address, since one machine can own it."""
         if ":" in host:
             with suppress(ValueError):
                 address = ipaddress.IPv6Address(host)
                 host = str(address.ipv4_mapped or ipaddress.IPv6Network((int(address), 64), strict=False))
-        return cls(CallerClass.STRANGER, host)
+        return cls(CallerClass.UNAUTHENTICATED, host)
 
     def __str__(self) -> str:
+        if self.caller_class is CallerClass.UNAUTHENTICATED:
+            return f"unauthenticated caller `{self.name}`"
         return f"{self.caller_class.name.lower()} `{self.name}`"
 
 
-# All callers of a server without certificates.
+# Shared by all callers of a server without certificates, which cannot tell users apart.
 SOLE_USER = Principal(CallerClass.USER, "anonymous")
-# The work that a daemon does for no caller.
+# Used for a daemon's own work, which no caller requested.
 OWN_WORK = Principal(CallerClass.DAEMON, "self")
 # The principal of the current call. Tasks that the call starts inherit it.
 PRINCIPAL: ContextVar[Principal] = ContextVar("principal", default=OWN_WORK)
 
 
 class Slot:
-    """A part of a pool. A new one is empty. As a context manager, it is released at the end of the block.
+    """An amount of a pool's capacity, held by one principal and initially 0. A `with` block releases it on exit.
 
     Attributes:
-        evict: ends the work of the slot at once, after the pool has released it. None: the slot cannot be evicted.
-            The holder may change this at any time.
+        evict: called to abort the holder's work immediately after the pool has reclaimed the slot. If None, the slot
+            cannot be evicted. The holder may change this at any time.
     """
 
     __slots__ = ("amount", "connection", "evict", "pool", "principal")
@@ -103,17 +113,17 @@ class Slot:
         self.pool.set_amount(self, 0)
 
     def release(self, _ended: object = None) -> None:
-        """Return the slot to its pool. A second call does nothing. It can be the callback of a future or a call."""
+        """Return the slot to its pool. Idempotent, and usable as the done callback of a future or a gRPC call."""
         self.pool.set_amount(self, 0)
 
     def resize(self, amount: int) -> None:
-        """Hold `amount` from now on. If that exceeds the share, raise the error of the pool and change nothing."""
+        """Change the amount held. If that would exceed the principal's share, raise the pool's error instead."""
         if amount > self.amount and not self.pool.has_share(self.principal, amount - self.amount):
             raise self.pool.refuse(self.principal)
         self.pool.set_amount(self, amount)
 
     async def run_in_thread(self, work: Callable[[], Result]) -> Result:
-        """Return the result of `work`. Release the slot when the thread ends, even if the caller is cancelled."""
+        """Run `work` in a thread. Hold the slot until the thread finishes, even if the caller is cancelled."""
         self.evict = None
         future = asyncio.get_running_loop().run_in_executor(None, work)
         future.add_done_callback(self.release)
@@ -121,9 +131,10 @@ class Slot:
 
 
 class EvictableBlock:
-    """Context manager for work of the current task that may end at any `await`, with an error.
+    """A context manager that makes a slot evictable for the duration of the block.
 
-    While the block runs, its slot can be evicted. The block does not release the slot.
+    Eviction cancels the current task at its next `await`, and the block converts that cancellation to a QuiesceError.
+    Leaving the block does not release the slot.
     """
 
     __slots__ = ("_error", "_task", "slot")
@@ -134,19 +145,23 @@ class EvictableBlock:
         self._task: asyncio.Task[Any] | None = None
 
     def __enter__(self) -> Self:
-        self._task, self.slot.evict = asyncio.current_task(), self.interrupt
+        self._task = asyncio.current_task()
+        self.slot.evict = self.interrupt
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         task = self._task
         self._task = None
         self.slot.evict = None
-        # If the task was also cancelled for another reason, that cancellation continues.
-        if self._error is not None and task and not task.uncancel() and error_type is asyncio.CancelledError:
+        if self._error is None or task is None:
+            return
+        # If the task was also cancelled for another reason, let that cancellation propagate.
+        other_cancellations = task.uncancel()
+        if not other_cancellations and error_type is asyncio.CancelledError:
             raise self._error from None
 
     def interrupt(self, error: QuiesceError | None = None) -> None:
-        """End the block with an error, by default that of the pool. Call this from another task, or from a timer."""
+        """Abort the block with `error`, or the pool's error by default. Call this from another task or a timer."""
         if self._task is not None and self._error is None:
             self._error = error or self.slot.pool.build_error(self.slot.principal)
             self._task.cancel()
@@ -159,13 +174,14 @@ class _Waiter(NamedTuple):
 
 
 class Pool:
-    """A resource with a fixed capacity, which principals share.
+    """A resource with a fixed capacity, shared fairly among principals.
 
     Args:
-        name: what the pool counts, in the plural, for errors and metrics: `views`, `response_bytes`.
+        name: a plural noun for errors and metrics, such as `views` or `response_bytes`.
         capacity: the total amount, including the reserves.
-        build_error: returns the error for a refusal, given this pool and a text that says who holds how much.
-        stranger_share: the part that all strangers together may hold. Use 1 if callers are not known yet.
+        build_error: builds the error for a refusal, given this pool and a description of its current usage.
+        unauthenticated_share: the fraction that all unauthenticated callers together may hold. Use 1 for a pool that
+            is used before authentication.
 
     Attributes:
         refusals: the number of refusals and evictions by principal. The number of keys is bounded.
@@ -176,27 +192,29 @@ class Pool:
         name: str,
         capacity: int,
         build_error: Callable[[Pool, str], QuiesceError],
-        stranger_share: float = _STRANGER_SHARE,
+        unauthenticated_share: float = _UNAUTHENTICATED_SHARE,
     ) -> None:
+        """Create an empty pool, whose `capacity` is shared fairly among callers (principals)."""
         self.name = name
         self.capacity = capacity
         self.used = 0
         self.used_by_class = [0] * len(CallerClass)
         self.refusals: Counter[Principal] = Counter()
         self._build_error = build_error
-        # In a small pool, daemons use the one slot of administrators. A pool of one or two has no reserve.
+        # In a small pool, daemons and administrators share one reserved slot. A pool of one or two has no reserve.
         self._daemon_reserve = capacity // _RESERVE_DIVISOR
-        self._administrator_reserve = max(self._daemon_reserve, int(capacity > 2))
-        self._stranger_limit = max(1, int(capacity * stranger_share))
+        self._administrator_reserve = max(self._daemon_reserve, 1) if capacity > 2 else 0
+        self._unauthenticated_limit = max(1, int(capacity * unauthenticated_share))
+        # The total amount that each principal holds.
         self._held: dict[Principal, int] = {}
-        # The slots of each principal, the oldest first.
+        # Each principal's slots as an ordered set, oldest first.
         self._slots: dict[Principal, dict[Slot, None]] = {}
         self._waiters: dict[Principal, deque[_Waiter]] = {}
 
     def acquire(
         self, principal: Principal, amount: int = 1, *, connection: str = "", evict: Callable[[], object] | None = None
     ) -> Slot:
-        """Return a slot, or raise the error of the pool. The arguments are those of `try_acquire`."""
+        """Like `try_acquire`, but count a refusal and raise the pool's error if no slot is available."""
         slot = self.try_acquire(principal, amount, connection=connection, evict=evict)
         if slot is None:
             raise self.refuse(principal)
@@ -205,22 +223,25 @@ class Pool:
     def try_acquire(
         self, principal: Principal, amount: int = 1, *, connection: str = "", evict: Callable[[], object] | None = None
     ) -> Slot | None:
-        """Return a slot, or None if the principal has used up its share. That does not count as a refusal.
+        """Acquire a slot without waiting, evicting another slot if the principal has no share left.
+
+        Return None if nothing can be evicted either. This is not counted as a refusal.
 
         Args:
-            principal: who needs the slot.
-            amount: its size, in the unit of the capacity.
-            connection: among the slots of one principal, those of the connection with the most are evicted first.
-            evict: see `Slot`.
+            principal: the caller to charge.
+            amount: the slot's size, in the same unit as the capacity.
+            connection: identifies the caller's connection. A principal's busiest connection is evicted from first.
+            evict: aborts the caller's work if the new slot is later evicted. If None, it cannot be evicted.
         """
         slot = Slot(self, principal, connection, evict)
         if principal not in self._waiters and self.has_share(principal, amount):
             self.set_amount(slot, amount)
             return slot
+
         victim = self._select_victim(slot, amount)
         if victim is None or victim.evict is None:
             return None
-        # In this order, so that no waiter gets the capacity.
+        # Fill the new slot before releasing the victim, or a waiter could take the freed capacity.
         self.set_amount(slot, amount)
         victim.release()
         self._count_refusal(victim.principal)
@@ -228,9 +249,9 @@ class Pool:
         return slot
 
     async def wait_and_acquire(self, principal: Principal, timeout_s: float, amount: int = 1) -> Slot:
-        """Return a slot, or raise the error of the pool after `timeout_s`. The principal that holds least is first.
+        """Wait for a slot, or raise the pool's error after `timeout_s`. The principal that holds least is served first.
 
-        The number of waiters is not limited here. Each must hold a slot of another pool, such as that of calls.
+        The wait queue is unbounded, so each waiter must already hold a slot in another pool, such as the call pool.
         """
         if (slot := self.try_acquire(principal, amount)) is not None:
             return slot
@@ -247,26 +268,27 @@ class Pool:
         return waiter.slot
 
     def has_share(self, principal: Principal, amount: int = 1) -> bool:
-        """Return whether a principal may take `amount` more, without an eviction."""
+        """Return whether a principal may acquire `amount` more without evicting anything."""
         caller_class = principal.caller_class
         used = self.used_by_class
         free = self.capacity - self.used
+        # Unused reserves of higher classes are not available to this principal.
         if caller_class < _DAEMON and used[_DAEMON] < self._daemon_reserve:
             free -= self._daemon_reserve - used[_DAEMON]
         if caller_class < _ADMINISTRATOR and used[_ADMINISTRATOR] < self._administrator_reserve:
             free -= self._administrator_reserve - used[_ADMINISTRATOR]
-        if caller_class == _STRANGER:
-            free = min(free, self._stranger_limit - used[_STRANGER])
+        if caller_class == _UNAUTHENTICATED:
+            free = min(free, self._unauthenticated_limit - used[_UNAUTHENTICATED])
         held = self._held.get(principal, 0) + amount
-        # The last free slot is for a principal that has none.
-        return held <= _HELD_PER_FREE * (free - amount) or held == 1 <= free
+        # A principal that holds nothing yet may take even the last free slot.
+        return held <= _HELD_PER_FREE * (free - amount) or (held == 1 and free >= 1)
 
     def get_held(self, principal: Principal) -> int:
         """Return the amount that a principal holds."""
         return self._held.get(principal, 0)
 
     def refuse(self, principal: Principal) -> QuiesceError:
-        """Count a refusal, and return its error."""
+        """Count a refusal, and return the error to raise."""
         self._count_refusal(principal)
         return self.build_error(principal)
 
@@ -276,7 +298,7 @@ class Pool:
         return self._build_error(self, f"{usage}, {self._held.get(principal, 0)} of them by {principal}")
 
     def set_amount(self, slot: Slot, amount: int) -> None:
-        """Change the size of a slot, without a check: for work that was admitted before."""
+        """Resize a slot without checking the share, for work that is already admitted. An amount of 0 releases it."""
         change = amount - slot.amount
         principal = slot.principal
         if not change:
@@ -295,41 +317,65 @@ class Pool:
             self._grant_slots_to_waiters()
 
     def _select_victim(self, newcomer: Slot, amount: int) -> Slot | None:
-        """Return the slot to evict for a new one: one of the largest holder, on its connection with the most slots."""
-        own = newcomer.principal
-        own_held = self._held.get(own, 0)
+        """Choose a slot of at least `amount` to evict in favor of `newcomer`, or return None.
+
+        The candidates are, in order:
+
+        1. Principals of the same or a lower class that hold more than the requester would, largest holder first.
+        2. The requester itself. If authenticated, it only loses a slot to rebalance its own connections.
+        3. Any unauthenticated caller, if the requester holds nothing yet.
+
+        In the first two cases, the slot is taken from the principal's busiest connection.
+        """
+        requester = newcomer.principal
+        requester_held = self._held.get(requester, 0)
         larger_holders = [
             principal
             for principal, held in self._held.items()
-            if held > own_held + amount and principal.caller_class <= own.caller_class
+            if held > requester_held + amount and principal.caller_class <= requester.caller_class
         ]
-        for principal in (*sorted(larger_holders, key=self._held.__getitem__, reverse=True), own):
+        larger_holders.sort(key=self._held.__getitem__, reverse=True)
+
+        for principal in (*larger_holders, requester):
             slots = [slot for slot in self._slots.get(principal, ()) if slot.evict and slot.amount >= amount]
             if not slots:
                 continue
-            counts = Counter(slot.connection for slot in slots)
-            if principal.caller_class == CallerClass.STRANGER:
-                # The oldest, because a new connection or call may still turn out to be harmless.
-                return max(slots, key=lambda slot: counts[slot.connection])
-            # The newest, because it has done the least work.
-            victim = max(reversed(slots), key=lambda slot: counts[slot.connection])
-            if principal != own or counts[victim.connection] > counts[newcomer.connection] + 1:
+            per_connection = Counter(slot.connection for slot in slots)
+            # `slots` is ordered oldest first, and `max` returns the first of several equal candidates.
+            if principal.caller_class == _UNAUTHENTICATED:
+                # Evict the oldest, because a new connection or call may still turn out to be legitimate.
+                return max(slots, key=lambda slot: per_connection[slot.connection])
+            # Evict the newest, because that wastes the least work.
+            victim = max(reversed(slots), key=lambda slot: per_connection[slot.connection])
+            if principal != requester or per_connection[victim.connection] > per_connection[newcomer.connection] + 1:
                 return victim
-        if own_held:
-            return None
-        # Many addresses may hold one slot each.
-        strangers = (slots for holder, slots in self._slots.items() if holder.caller_class == CallerClass.STRANGER)
-        return next((slot for slots in strangers for slot in slots if slot.evict and slot.amount >= amount), None)
+
+        return None if requester_held else self._find_unauthenticated_victim(amount)
+
+    def _find_unauthenticated_victim(self, amount: int) -> Slot | None:
+        """Return any evictable unauthenticated slot. This handles a flood from many addresses with one slot each."""
+        for holder, slots in self._slots.items():
+            if holder.caller_class == _UNAUTHENTICATED:
+                for slot in slots:
+                    if slot.evict and slot.amount >= amount:
+                        return slot
+        return None
 
     def _grant_slots_to_waiters(self) -> None:
-        while eligible := [
-            principal for principal, waiters in self._waiters.items() if self.has_share(principal, waiters[0].amount)
-        ]:
+        """Hand out free capacity to waiters, always serving the principal that holds least."""
+        while True:
+            eligible = [
+                principal
+                for principal, waiters in self._waiters.items()
+                if self.has_share(principal, waiters[0].amount)
+            ]
+            if not eligible:
+                return
             principal = min(eligible, key=lambda candidate: self._held.get(candidate, 0))
             waiters = self._waiters.pop(principal)
             waiter = waiters.popleft()
             if waiters:
-                # Among equals, the others come first now.
+                # Reinsert the principal at the end, so that ties are broken round-robin.
                 self._waiters[principal] = waiters
             self.set_amount(waiter.slot, waiter.amount)
             waiter.granted.set_result(None)
@@ -342,7 +388,7 @@ class Pool:
         waiters.remove(waiter)
         if not waiters:
             del self._waiters[waiter.slot.principal]
-        # A smaller request may have waited behind it.
+        # A smaller request that was queued behind this waiter may fit now.
         self._grant_slots_to_waiters()
 
     def _count_refusal(self, principal: Principal) -> None:
@@ -356,19 +402,20 @@ class Pool:
 def interleave_by_owner(items: Iterable[Item], get_owner: Callable[[Item], Hashable]) -> list[Item]:
     """Return the first item of each owner, then the second of each, and so on.
 
-    This is rule 3 for caches and histories, which refuse nothing: the owner with the most loses the end of the list.
+    This provides fair eviction for caches and histories: truncating the result takes from the largest owner first.
     """
     counts: Counter[Hashable] = Counter()
 
     def count_item(item: Item) -> int:
-        counts[owner := get_owner(item)] += 1
+        owner = get_owner(item)
+        counts[owner] += 1
         return counts[owner]
 
     return sorted(items, key=count_item)
 
 
 class AdmissionController:
-    """The pools of one server, for its metrics. `address` is for the errors of refused callers."""
+    """Creates a server's pools, and tracks them for its metrics. `address` identifies the server in overload errors."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -379,10 +426,10 @@ class AdmissionController:
         name: str,
         capacity: int,
         build_error: Callable[[Pool, str], QuiesceError] | None = None,
-        stranger_share: float = _STRANGER_SHARE,
+        unauthenticated_share: float = _UNAUTHENTICATED_SHARE,
     ) -> Pool:
-        """Return a new pool. By default it refuses with ServerOverloaded. Metrics add up the pools of one name."""
-        pool = Pool(name, capacity, build_error or self._build_overload_error, stranger_share)
+        """Create a pool, which raises ServerOverloaded by default. Pools with the same name are summed in metrics."""
+        pool = Pool(name, capacity, build_error or self._build_overload_error, unauthenticated_share)
         self._pools.append(pool)
         return pool
 

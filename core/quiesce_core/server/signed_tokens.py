@@ -1,7 +1,7 @@
-"""The tokens of daemons: each daemon signs its own with the key of its certificate.
+"""Signs and verifies the tokens that daemons use to authenticate to each other.
 
-A token is a JSON Web Token with the certificate in its header (RFC 7515, section 4.1.6). So coordinators and nodes need
-no secret besides their certificates, and can call each other while the cluster has no leader.
+A token is a JSON Web Token (JWT), signed with the daemon's private key, with the certificate in its header (RFC 7515,
+section 4.1.6). Coordinators and nodes therefore need no other secret, and can authenticate even without a leader.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import functools
 import hashlib
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jwt
 from cryptography import x509
@@ -22,33 +22,42 @@ from quiesce.errors import FileUnusable, NotAuthenticated, QuiesceError
 from quiesce.rpc.tls import DNS_NAME
 from quiesce_core.server.expiry import CertificateExpiry
 
-# A token is valid for this time. The clocks of daemons may differ by _LEEWAY_S.
 _TOKEN_TTL_S = 600
+# The clock skew tolerated between daemons.
 _LEEWAY_S = 300
 _ALGORITHMS = ("ES256", "ES384", "ES512", "EdDSA", "RS256")
 
 
-def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S, on_behalf_of: str = "") -> str:
-    """Return a token that proves the possession of a certificate's key. It is valid for `ttl_s` seconds.
+class _VerifiedClaims(NamedTuple):
+    claims: dict[str, Any]
+    signer: str
+    # The earliest expiry in the signer's certificate chain, in Unix seconds.
+    chain_expires_s: float
 
-    `on_behalf_of` is the user for whom the process works.
+
+def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S, on_behalf_of: str = "") -> str:
+    """Return a token that proves possession of a certificate's private key, valid for `ttl_s` seconds.
+
+    `on_behalf_of` is the user that the process is acting for, if any.
 
     Raises:
         FileUnusable: a file cannot be read.
     """
-    claims = {"exp": int(time.time()) + ttl_s, **({"sub": on_behalf_of} if on_behalf_of else {})}
+    claims: dict[str, Any] = {"exp": int(time.time()) + ttl_s}
+    if on_behalf_of:
+        claims["sub"] = on_behalf_of
     return _sign_claims(certificate_path, key_path, claims)
 
 
 def sign_statement(certificate_path: Path, key_path: Path, statement: str) -> str:
-    """Return the signature of a text. It may be public: without `exp`, it is no valid token. Raises FileUnusable."""
+    """Sign a string. The result is safe to publish: without `exp` it is not a valid token. Raises FileUnusable."""
     return _sign_claims(certificate_path, key_path, {"statement": statement})
 
 
 def is_statement_signed(signature: str, authorities: bytes, statement: str) -> bool:
-    """Return whether a daemon with a valid certificate of these authorities has signed a text."""
+    """Return whether `statement` was signed by a daemon with a valid certificate from one of these authorities."""
     try:
-        claims, _, _ = _verify_claims(signature, authorities, required="statement")
+        claims = _verify_claims(signature, authorities, required="statement").claims
     except NotAuthenticated:
         return False
     return bool(claims["statement"] == statement)
@@ -59,9 +68,11 @@ def _sign_claims(certificate_path: Path, key_path: Path, claims: dict[str, Any])
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         private_key: Any = load_pem_private_key(key_path.read_bytes(), None)
     except (OSError, ValueError) as error:
-        raise FileUnusable(file=certificate_path, detail=f"it or its key cannot be read: {error}") from None
+        raise FileUnusable(
+            file=certificate_path, detail=f"the certificate or its key cannot be read: {error}"
+        ) from None
     if private_key.public_key() != certificate.public_key():
-        raise FileUnusable(file=certificate_path, detail=f"it does not belong to {key_path}")
+        raise FileUnusable(file=certificate_path, detail=f"it does not match the key {key_path}")
     chain = [base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()]
     return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers={"x5c": chain})
 
@@ -74,40 +85,40 @@ def _select_jwt_algorithm(key: Any) -> str:
 
 
 def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
-    """Return the name of the daemon that has signed a token, and when the token expires in Unix seconds.
+    """Verify a token, and return the signing daemon's name and the token's expiry in Unix seconds.
 
     Raises:
-        NotAuthenticated: it is not signed with a valid certificate of the authority, or has expired.
+        NotAuthenticated: the token has expired, or was not signed with a valid certificate from these authorities.
     """
-    claims, name, chain_expires_s = _verify_claims(token, authorities, required="exp")
-    return name, min(claims["exp"] + _LEEWAY_S, chain_expires_s)
+    verified = _verify_claims(token, authorities, required="exp")
+    return verified.signer, min(verified.claims["exp"] + _LEEWAY_S, verified.chain_expires_s)
 
 
-def _verify_claims(token: str, authorities: bytes, *, required: str) -> tuple[dict[str, Any], str, float]:
-    """Return the claims, the name of the signer, and when its chain expires. Raises NotAuthenticated."""
+def _verify_claims(token: str, authorities: bytes, *, required: str) -> _VerifiedClaims:
+    """Verify a JWT's certificate and signature, and that it contains the `required` claim. Raises NotAuthenticated."""
     try:
         (chain,) = jwt.get_unverified_header(token)["x5c"]
         certificate = x509.load_der_x509_certificate(base64.b64decode(chain))
         chain_expires_s = _verify_certificate(certificate, x509.load_pem_x509_certificates(authorities))
         if DNS_NAME not in get_dns_names(certificate):
-            # The authority of a company may issue certificates for many purposes.
-            raise NotAuthenticated(detail=f"the certificate of the caller lacks the DNS name `{DNS_NAME}`")
+            # A company-wide authority may also issue certificates to servers that are not our daemons.
+            raise NotAuthenticated(detail=f"the caller's certificate does not contain the DNS name `{DNS_NAME}`")
         key: Any = certificate.public_key()
         claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=_LEEWAY_S, options={"require": [required]})
     except QuiesceError:
         raise
     except (jwt.PyJWTError, ValueError, KeyError, TypeError) as error:
-        raise NotAuthenticated(detail=f"the token of a daemon is not valid: {error}") from None
-    return claims, get_common_name(certificate.subject) or "daemon", chain_expires_s
+        raise NotAuthenticated(detail=f"the daemon token is not valid: {error}") from None
+    return _VerifiedClaims(claims, get_common_name(certificate.subject) or "daemon", chain_expires_s)
 
 
 def read_token_user(token: str) -> str:
-    """Return `on_behalf_of` of a token that `verify_token` has accepted."""
+    """Return a token's `on_behalf_of` user. The token must already have passed `verify_token`."""
     return str(jwt.decode(token, options={"verify_signature": False}).get("sub", ""))
 
 
 def read_token_expiry_ms(token: str) -> int:
-    """Return when a signed token says that it expires, in Unix milliseconds. 0: it is the token of a user."""
+    """Return a signed token's expiry in Unix milliseconds, without verifying it. Return 0 for a user's token."""
     try:
         return int(jwt.decode(token, options={"verify_signature": False})["exp"]) * 1000
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):
@@ -115,7 +126,7 @@ def read_token_expiry_ms(token: str) -> int:
 
 
 def compute_authority_fingerprints(authorities: bytes) -> list[str]:
-    """Return the SHA-256 of the public key of each certificate, sorted. A renewed certificate keeps its fingerprint."""
+    """Return the sorted SHA-256 hashes of the authorities' public keys, which stay the same across renewals."""
     keys = (
         certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         for certificate in x509.load_pem_x509_certificates(authorities)
@@ -142,9 +153,9 @@ def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlterna
 
 @functools.lru_cache(maxsize=4)
 def compute_expiry(chain: bytes, authorities: bytes) -> CertificateExpiry:
-    """Return when the first certificate in `chain` expires, and its authorities. Both arguments have the format PEM.
+    """Return the expiry of the first certificate in `chain` and of its issuers. Both arguments are in PEM format.
 
-    An authority that has not issued the certificate does not count, such as the old one during a rotation.
+    Authorities outside the certificate's chain are ignored, such as the old authority during a rotation.
 
     Raises:
         ValueError: an argument contains no certificate.
@@ -152,20 +163,20 @@ def compute_expiry(chain: bytes, authorities: bytes) -> CertificateExpiry:
     certificate, *intermediates = x509.load_pem_x509_certificates(chain)
     issuers = _find_issuers(certificate, [*intermediates, *x509.load_pem_x509_certificates(authorities)])
     return CertificateExpiry(
-        get_common_name(certificate.subject),
-        int(certificate.not_valid_after_utc.timestamp() * 1000),
-        min((int(issuer.not_valid_after_utc.timestamp() * 1000) for issuer in issuers), default=0),
+        certificate_name=get_common_name(certificate.subject),
+        certificate_expires_ms=int(certificate.not_valid_after_utc.timestamp() * 1000),
+        authority_expires_ms=min((int(issuer.not_valid_after_utc.timestamp() * 1000) for issuer in issuers), default=0),
     )
 
 
 def get_common_name(name: x509.Name) -> str:
-    """Return the common name in the subject or the issuer of a certificate. Empty: it has none."""
+    """Return the common name from a certificate's subject or issuer, or "" if there is none."""
     attributes = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return str(attributes[0].value) if attributes else ""
 
 
 def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Return whether an authority has signed a certificate."""
+    """Return whether a certificate was signed directly by this authority."""
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
@@ -174,7 +185,7 @@ def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) ->
 
 
 def _find_issuers(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> list[x509.Certificate]:
-    """Return the authority that has issued a certificate, the issuer of that one, and so on."""
+    """Return a certificate's chain of issuers among `authorities`, starting with its direct issuer."""
     candidates = [authority for authority in authorities if _is_issued_by(certificate, authority)]
     if not candidates:
         return []
@@ -184,17 +195,22 @@ def _find_issuers(certificate: x509.Certificate, authorities: list[x509.Certific
 
 
 def _verify_certificate(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> float:
-    """Return when the first link of a certificate's chain expires, in Unix seconds. Raises NotAuthenticated."""
+    """Check a certificate's issuer and validity period, and return its chain's earliest expiry in Unix seconds.
+
+    Raises:
+        NotAuthenticated: the certificate is untrusted or not yet valid, or its chain has expired.
+    """
     issuers = _find_issuers(certificate, authorities)
     if not issuers:
-        raise NotAuthenticated(detail="the certificate of the caller is from another authority")
-    # If both end at the same time, name the authority: a new certificate would not help.
-    link = min(*issuers, certificate, key=lambda link: link.not_valid_after_utc)
-    if link.not_valid_after_utc.timestamp() < time.time():
-        name = "the certificate of the caller" if link is certificate else "the certificate authority"
-        raise NotAuthenticated(detail=f"{name} expired {link.not_valid_after_utc:%Y-%m-%d}")
+        raise NotAuthenticated(detail="the caller's certificate was issued by an untrusted authority")
+    # On a tie, report the authority, because reissuing the certificate would not help.
+    first_to_expire = min(*issuers, certificate, key=lambda link: link.not_valid_after_utc)
+    expires = first_to_expire.not_valid_after_utc
+    if expires.timestamp() < time.time():
+        name = "the caller's certificate" if first_to_expire is certificate else "the certificate authority"
+        raise NotAuthenticated(detail=f"{name} expired on {expires:%Y-%m-%d}")
     if time.time() < certificate.not_valid_before_utc.timestamp():
         raise NotAuthenticated(
-            detail=f"the certificate of the caller is not valid before {certificate.not_valid_before_utc:%Y-%m-%d}"
+            detail=f"the caller's certificate is not valid before {certificate.not_valid_before_utc:%Y-%m-%d}"
         )
-    return link.not_valid_after_utc.timestamp()
+    return expires.timestamp()

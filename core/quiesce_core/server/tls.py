@@ -1,4 +1,7 @@
-"""TLS for the ports of a daemon."""
+"""Sets up TLS for a daemon's client port (gRPC) and its internal port (mutual TLS).
+
+Both ports pick up a renewed certificate without a restart. A process without a certificate uses no TLS.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process
 from quiesce_core.server.expiry import CertificateExpiry
 
 _log = structlog.get_logger(__name__)
-# A port for clients replaces its certificate when no connection has begun for this time: see
-# `create_server_credentials`. On a busy machine, a thread has to wait for a processor.
+# The minimum time between the last handshake and a certificate swap; see `create_server_credentials`. It is generous,
+# because on a busy machine the handshake's thread may have to wait for a CPU.
 _REPLACE_DELAY_S = 1.0
 
 
 def diagnose_own_certificate() -> str:
-    """Return the reason why other daemons refuse the certificate of this one. Empty: there is none to be seen here."""
+    """Return why other daemons would reject this daemon's certificate, or "" if no problem is detectable locally."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return ""
@@ -38,13 +41,13 @@ def diagnose_own_certificate() -> str:
 
 
 def check_own_certificate() -> None:
-    """Log an error if other daemons will refuse the certificate. It may be replaced without a restart."""
+    """Log an error if other daemons will reject our certificate, which can still be replaced at runtime."""
     if reason := diagnose_own_certificate():
-        _log.error("other daemons refuse the calls of this one", reason=reason)
+        _log.error("other daemons will refuse calls from this daemon", reason=reason)
 
 
 def create_authorizer() -> Authorizer | None:
-    """Return the guard for a server of this process, or None if its connections are not encrypted."""
+    """Return an authorizer for a server in this process, or None if TLS is disabled."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return None
@@ -52,11 +55,11 @@ def create_authorizer() -> Authorizer | None:
 
 
 def read_certificate_expiry() -> CertificateExpiry:
-    """Return when the certificate of this process expires. All times are 0 if it has none, or none can be read."""
+    """Return the expiry of this process's certificate. All times are 0 if it is missing or unreadable."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return CertificateExpiry()
-    # Imported here, because it takes 100 ms.
+    # Imported lazily, because it takes 100 ms.
     from quiesce_core.server.signed_tokens import compute_expiry
 
     try:
@@ -67,7 +70,7 @@ def read_certificate_expiry() -> CertificateExpiry:
 
 
 def create_server_credentials() -> grpc.ServerCredentials | None:
-    """Return the credentials of a port for clients, or None for plain text."""
+    """Return gRPC server credentials that reload the certificate when its files change, or None if TLS is disabled."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return None
@@ -80,12 +83,12 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
     last_handshake_s = 0.0
 
     def reload_if_changed() -> grpc.ServerCertificateConfiguration | None:
-        """Called for each new connection, by one thread of gRPC at a time. None: continue with the latest certificate.
+        """Return the new certificate if the files changed, or None to keep the current one.
 
-        When this function returns a certificate, gRPC frees the one from before. It does not check whether another
-        thread, whose call of this function has just ended, is still about to use it
-        (https://github.com/grpc/grpc/issues/36693). Then the process dies. So give such threads some time first. All
-        calls of the port wait too, once for each renewal.
+        gRPC calls this for each new connection, from one thread at a time. When we return a certificate, gRPC frees the
+        old one even if the previous connection's thread is about to use it, which crashes the process
+        (https://github.com/grpc/grpc/issues/36693). We therefore sleep first to let that thread finish. This briefly
+        stalls all calls on the port, once per renewal.
         """
         nonlocal active_pair, last_handshake_s
         try:
@@ -106,7 +109,7 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
 
 
 def create_internal_server_context() -> ssl.SSLContext | None:
-    """Return the context of an internal port, or None for plain text. Callers must have a certificate, too."""
+    """Return the internal port's TLS context, which requires client certificates, or None if TLS is disabled."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
         return None
@@ -120,6 +123,6 @@ def create_internal_server_context() -> ssl.SSLContext | None:
 
 
 def create_internal_client_context() -> ssl.SSLContext | None:
-    """Return the context for a connection to an internal port, or None for plain text."""
+    """Return the TLS context for connecting to an internal port, or None if TLS is disabled."""
     own_certificate = get_process_certificate()
     return None if own_certificate is None else own_certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)

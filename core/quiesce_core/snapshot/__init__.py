@@ -1,5 +1,6 @@
-"""The snapshot format, without any I/O. docs/formats/snapshot.md describes it.
+"""Encodes and decodes the snapshot format, which is described in docs/formats/snapshot.md. This package does no I/O.
 
-A manifest names a page table, whose rows name the segments in packs. The bytes depend on the records alone, never on
-the replica or on the time. Start with manifest.py, then pages.py and containers.py.
+A *page* is a range of records, stored as one or more *segments*. Compressed segments are bundled into *packs*. A
+snapshot's *manifest* references a *page table*, which gives the location of each segment. The bytes of a page depend
+only on its records, never on the replica or the time. Start with manifest.py, then read pages.py and containers.py.
 """

@@ -1,6 +1,7 @@
-"""Checksums of record clusters: the sum of the hashes of their records. See docs/formats/record.md, "Rolling checksum".
+"""Record cluster checksums, each the sum of the records' hashes. See docs/formats/record.md, "Rolling checksum".
 
-A replica updates them with each write. A snapshot gets them from its own bytes. So the two share no input.
+A replica updates its checksums with each write, while a snapshot computes them from its own bytes. The two results are
+independent, so comparing them verifies the snapshot. A *tally* is a checksum together with a record count.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ Tallies = Mapping[tuple[str, int], RecordTally]
 
 
 def add_to_checksum(checksum: bytes, addend: int) -> bytes:
-    """Return a checksum after a hash, or a sum of hashes, is added."""
+    """Add a hash, or a sum of hashes, to a checksum."""
     return ((int.from_bytes(checksum) + addend) % _MODULUS).to_bytes(CHECKSUM_BYTES)
 
 
 def sum_checksums(checksums: Sequence[bytes]) -> bytes:
-    """Return the checksum of several segments together. It is empty if one of their checksums is not known."""
+    """Return the combined checksum of several segments. It is empty if any of their checksums is unknown."""
     return add_to_checksum(EMPTY_CHECKSUM, sum(map(int.from_bytes, checksums))) if all(checksums) else b""
 
 
@@ -65,20 +66,19 @@ def digest_tallies(tallies: Tallies) -> str:
 
 
 def digest_definitions(databases: Iterable[Database]) -> str:
-    """Return one digest of what the pages of these databases contain, as 64 hexadecimal digits. It is never stored."""
+    """Return one digest of the definitions as a snapshot includes them, as 64 hex digits. It is never stored."""
     hasher = blake3()
     for database in sorted(databases, key=lambda database: database.name):
-        # The JSON of a page takes too long for a node that serves clients.
+        # Hash protobuf instead of the page's JSON, which is too slow to encode on a node that serves clients.
         hasher.update(blake3(normalize_database(database).SerializeToString(deterministic=True)).digest())
     return hasher.hexdigest()
 
 
 def describe_differences(computed: Tallies, expected: Tallies) -> Iterator[str]:
-    """Yield a text for each record cluster that differs. If no checksum is expected, only its count is compared."""
+    """Yield a message for each record cluster that differs. Without an expected checksum, only counts are compared."""
     for database, cluster in sorted({*computed, *expected}):
-        computed_tally, expected_tally = (
-            tallies.get((database, cluster), RecordTally()) for tallies in (computed, expected)
-        )
+        computed_tally = computed.get((database, cluster), RecordTally())
+        expected_tally = expected.get((database, cluster), RecordTally())
         subject = f"record cluster {cluster} of database `{database}`"
         if computed_tally.records != expected_tally.records:
             yield f"{subject} has {computed_tally.records:,} records instead of {expected_tally.records:,}"

@@ -1,7 +1,8 @@
-"""Which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086.
+"""Determines which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086.
 
-An operator chooses the name of a cluster, and may use it again. The id is random, and stands for one life of a cluster.
-A lineage is such a life, together with the lives from which it was restored, salvaged or promoted.
+A cluster name is chosen by an operator, and may be reused. A cluster id is random, and identifies one incarnation of
+a cluster. A *lineage* is one incarnation together with its *ancestors*, the incarnations from which it was restored,
+salvaged or promoted. A *selector* is the value of `--source-cluster`.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ _ID_PREFIX = "id:"
 
 
 def generate_cluster_id() -> str:
-    """Return the id for a new life of a cluster."""
+    """Return a random id for a new cluster."""
     return uuid.uuid4().hex
 
 
 def generate_timeline_id(cluster_id: str) -> str:
-    """Return the id for the lineage of a cluster after its disks were set back, as PostgreSQL has after a recovery."""
+    """Return a new timeline id for a cluster whose disks were rolled back, as PostgreSQL does after a recovery."""
     return f"{cluster_id}_{uuid.uuid4().hex[:8]}"
 
 
@@ -60,7 +61,7 @@ def _decode_ancestor(message: ClusterAncestor) -> Ancestor:
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """One life of a cluster: its id, its name, and its ancestors, the nearest first."""
+    """A cluster's id, its name, and its ancestors, nearest first."""
 
     cluster_id: str
     name: str
@@ -78,26 +79,27 @@ class Lineage:
         return cls(member_list.cluster_id, member_list.cluster_name, ancestors)
 
     def derive_successor(self, cluster_id: str, index: int, name: str = "", end_index: int = 0) -> Lineage:
-        """Return the lineage of a new cluster that continues this one after a log index. By default the name stays."""
+        """Return the lineage of a new cluster that continues this cluster after `index`, by default under its name."""
         ancestors = (Ancestor(self.cluster_id, index, end_index), *self.ancestors)
         return Lineage(cluster_id, name or self.name, ancestors[:MAX_ANCESTORS])
 
     def advance_ancestor(self, replication: Replication) -> Lineage:
-        """Return the lineage with the position up to which the cluster has followed an ancestor as its standby."""
+        """Return the lineage, updated with how far this cluster has followed its primary as a standby."""
         cluster_id = replication.source.cluster_id
         index = ChangePosition.from_message(replication.cursor.position).last_whole_index
         has_taken_over = replication.role != CLUSTER_ROLE_STANDBY and not replication.source.staging
-        advanced = Ancestor(cluster_id, index, index, build_takeover(replication) if has_taken_over else None)
+        takeover = build_takeover(replication) if has_taken_over else None
+        advanced = Ancestor(cluster_id, index, end_index=index, takeover=takeover)
         ancestors = (advanced if ancestor.cluster_id == cluster_id else ancestor for ancestor in self.ancestors)
         return Lineage(self.cluster_id, self.name, tuple(ancestors))
 
     @property
     def cluster_ids(self) -> tuple[str, ...]:
-        """The id of this cluster, and then those of its ancestors."""
+        """This cluster's id, followed by its ancestors' ids."""
         return self.cluster_id, *(ancestor.cluster_id for ancestor in self.ancestors)
 
     def list_takeovers(self) -> list[Takeover]:
-        """Return the promotions that led to this cluster since the last restore or salvage, the nearest first."""
+        """Return the promotions that led to this cluster since the last restore or salvage, newest first."""
         takeovers = []
         for ancestor in self.ancestors:
             if ancestor.takeover is None:
@@ -110,7 +112,7 @@ class Lineage:
         return any(ancestor.cluster_id == cluster_id for ancestor in self.ancestors)
 
     def includes(self, manifest: Manifest | SnapshotSummary | ReadableSnapshot) -> bool:
-        """Return whether a snapshot is of this cluster, or of an ancestor up to the index at which it was left."""
+        """Return whether a snapshot was taken by this cluster, or by an ancestor before this lineage branched off."""
         return manifest.cluster_id == self.cluster_id or any(
             ancestor.cluster_id == manifest.cluster_id and manifest.log_position.index <= ancestor.index
             for ancestor in self.ancestors
@@ -118,9 +120,9 @@ class Lineage:
 
 
 def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> list[Manifest]:
-    """Return the snapshots of the clusters that `selector` means: a name, an id, or the beginning of an id.
+    """Return the snapshots of the clusters that match `selector`, which is a name, an id, or an id prefix.
 
-    An empty selector means all clusters. After the prefix `id:`, it means only that id.
+    An empty selector matches all clusters. `id:ID` matches only that exact id.
     """
     if selector.startswith(_ID_PREFIX):
         return [manifest for manifest in manifests if manifest.cluster_id == selector.removeprefix(_ID_PREFIX)]
@@ -132,44 +134,52 @@ def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> li
 
 
 def build_id_selector(cluster_id: str) -> str:
-    """Return the selector that names a cluster by its id, in any repository."""
+    """Return a selector that matches a cluster only by id, in any repository."""
     return _ID_PREFIX + cluster_id
 
 
 def build_exact_selector(manifests: Sequence[Manifest], cluster_id: str) -> str:
-    """Return the selector that means this cluster and no other."""
-    is_name = any(manifest.cluster_name == cluster_id != manifest.cluster_id for manifest in manifests)
-    return build_id_selector(cluster_id) if is_name else cluster_id
+    """Return a selector that matches only this cluster: its id, with `id:` if another cluster has that as its name."""
+    is_name_of_other = any(
+        manifest.cluster_name == cluster_id and manifest.cluster_id != cluster_id for manifest in manifests
+    )
+    return build_id_selector(cluster_id) if is_name_of_other else cluster_id
 
 
 def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repository: str) -> Manifest:
-    """Return the newest snapshot of all databases, among those of the clusters that `select_cluster_snapshots` selects.
+    """Resolve `latest`: return the newest snapshot of all databases among the clusters that match `selector`.
 
     Raises:
-        SeveralClusters: the snapshots are not of one lineage. The error says how to choose each.
-        UnknownSnapshot: no snapshot has all databases.
+        SeveralClusters: the snapshots belong to more than one lineage. The error explains how to choose one.
+        UnknownSnapshot: no snapshot contains all databases.
     """
     selected = select_cluster_snapshots(manifests, selector)
-    abandoned_ids = {snapshot_id for manifest in selected for snapshot_id in manifest.abandoned_snapshots}
-    left_ids = {timeline_id for manifest in selected for timeline_id in manifest.earlier_timelines}
-    abandoned_ids.update(manifest.snapshot_id for manifest in selected if manifest.timeline_id in left_ids)
-    current = sorted(
-        (manifest for manifest in selected if manifest.snapshot_id not in abandoned_ids), key=_get_log_order_key
-    )
-    is_single_lineage = not current or any(
-        all(map(lineage.includes, current)) for lineage in set(map(Lineage.from_manifest, current))
-    )
-    # The selector says that the user means the cluster as it is now, without the snapshots that it has abandoned.
-    if not is_single_lineage or _find_reused_cluster_ids(current) or (len(current) < len(selected) and not selector):
-        raise reasons.several_clusters(
-            repository=repository, clusters=_format_lineage_choices(manifests, current, abandoned_ids)
-        )
+    abandoned_ids = _collect_abandoned_ids(selected)
+    current = [manifest for manifest in selected if manifest.snapshot_id not in abandoned_ids]
+    current.sort(key=_get_log_order_key)
+
+    lineages = set(map(Lineage.from_manifest, current))
+    is_single_lineage = not current or any(all(map(lineage.includes, current)) for lineage in lineages)
+    # Only an explicit selector confirms that the user wants the cluster as it is now, and not an abandoned snapshot.
+    may_want_abandoned = len(current) < len(selected) and not selector
+    if not is_single_lineage or _find_reused_cluster_ids(current) or may_want_abandoned:
+        choices = _format_lineage_choices(manifests, current, abandoned_ids)
+        raise reasons.several_clusters(repository=repository, clusters=choices)
+
     complete = [manifest for manifest in current if manifest.complete]
     if not complete:
-        text = "of all databases" + (f" of cluster {selector}" if selector else "")
-        raise UnknownSnapshot(snapshot_id=text, repository=repository)
-    # Descent comes first, because the log of a primary may overtake that of its standby.
+        description = f"of all databases of cluster {selector}" if selector else "of all databases"
+        raise UnknownSnapshot(snapshot_id=description, repository=repository)
+    # Take the last snapshot of the youngest descendant, because a primary's log index may overtake its standby's.
     return max(reversed(complete), key=lambda manifest: len(manifest.ancestors))
+
+
+def _collect_abandoned_ids(manifests: Sequence[Manifest]) -> set[str]:
+    """Return the ids of the snapshots that were abandoned when their cluster was rolled back to an earlier state."""
+    abandoned_ids = {snapshot_id for manifest in manifests for snapshot_id in manifest.abandoned_snapshots}
+    earlier_timelines = {timeline_id for manifest in manifests for timeline_id in manifest.earlier_timelines}
+    abandoned_ids.update(manifest.snapshot_id for manifest in manifests if manifest.timeline_id in earlier_timelines)
+    return abandoned_ids
 
 
 def _get_log_order_key(manifest: Manifest) -> tuple[int, int, int, str]:
@@ -178,9 +188,16 @@ def _get_log_order_key(manifest: Manifest) -> tuple[int, int, int, str]:
 
 
 def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
-    """Return the ids that are names, and have snapshots of different logs. In one log, log time never goes back."""
-    # A snapshot with the full state has calendar time, which may go back.
-    candidates = [m for m in sorted_manifests if m.cluster_id == m.cluster_name and not m.source.has_full_state]
+    """Return the ids that several clusters have used. This can happen because old versions used the name as the id.
+
+    Within one log, log time never decreases. A decrease in `sorted_manifests`, which is in log order, proves reuse.
+    """
+    # Skip snapshots with the full state, because they record wall-clock time, which may decrease.
+    candidates = [
+        manifest
+        for manifest in sorted_manifests
+        if manifest.cluster_id == manifest.cluster_name and not manifest.source.has_full_state
+    ]
     candidates.sort(key=lambda manifest: manifest.cluster_id)
     return {
         later.cluster_id
@@ -192,22 +209,20 @@ def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
 def _format_lineage_choices(
     manifests: Sequence[Manifest], current_manifests: Sequence[Manifest], abandoned_ids: Collection[str]
 ) -> str:
-    """Return what a user can type to get the newest snapshot of each lineage. `current_manifests` is in log order."""
+    """List the arguments that select the newest snapshot of each lineage. `current_manifests` must be in log order."""
     reused_ids = _find_reused_cluster_ids(current_manifests)
     choices = []
-    for cluster_id, last in {manifest.cluster_id: manifest for manifest in current_manifests}.items():
+    last_by_cluster = {manifest.cluster_id: manifest for manifest in current_manifests}
+    for cluster_id, last in last_by_cluster.items():
         name = last.cluster_name
         if cluster_id in reused_ids:
-            newest = max(
-                (m for m in current_manifests if m.cluster_id == cluster_id), key=lambda m: m.log_position.time_ms
-            )
-            choices.append(f"snapshot {newest.snapshot_id} (the last by time; several clusters had the id {name})")
+            with_same_id = [manifest for manifest in current_manifests if manifest.cluster_id == cluster_id]
+            newest = max(with_same_id, key=lambda manifest: manifest.log_position.time_ms)
+            choices.append(f"snapshot {newest.snapshot_id} (the most recent; several clusters had the id {name})")
         else:
             selector = build_exact_selector(manifests, cluster_id)
             choices.append(f"--source-cluster {selector} (cluster {name}, newest snapshot {last.snapshot_id})")
     if abandoned_manifests := [manifest for manifest in manifests if manifest.snapshot_id in abandoned_ids]:
-        choices.append(
-            f"snapshot {max(abandoned_manifests, key=_get_log_order_key).snapshot_id} (its cluster was set back "
-            "after it)"
-        )
+        last_abandoned = max(abandoned_manifests, key=_get_log_order_key)
+        choices.append(f"snapshot {last_abandoned.snapshot_id} (taken before its cluster was rolled back)")
     return ", or ".join(choices)

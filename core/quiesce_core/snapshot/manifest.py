@@ -1,6 +1,7 @@
-"""The manifest: describes a snapshot and lists its objects. Format: docs/formats/snapshot.md, "Manifest".
+"""The manifest, which describes a snapshot and lists its objects. See docs/formats/snapshot.md, "Manifest".
 
-Snapshot ids are used in file names, sort by time, and are short enough to type.
+A backup writes the manifest last, so a snapshot exists only once its manifest does. This module also defines snapshot
+ids, which are safe in file names, sort by time, and are short enough to type.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from quiesce_core.snapshot.containers import (
 )
 from quiesce_core.snapshot.pages import GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, PageTable
 
-# This stands for the newest snapshot, so it cannot be an id.
+# The alias for the newest snapshot, which therefore cannot be an id.
 LATEST = "latest"
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 _GENERATED_ID = re.compile(r"[0-9]{8}T[0-9]{6}Z-[0-9a-f]{6}")
@@ -49,31 +50,31 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
 # Only a snapshot with deltas has a format above 1.
 FORMAT_VERSION = 1
 FORMAT_WITH_DELTAS = 3
-# Format 2 has an older kind of delta, and is only read.
+# Format 2 uses an older kind of delta. It is still read, but no longer written.
 _READABLE_FORMATS = (FORMAT_VERSION, 2, FORMAT_WITH_DELTAS)
-# In a manifest that only describes a state, and is never published.
+# A placeholder for manifests that only describe a state, and are never published.
 NO_DIGEST = "0" * 64
 
-# Manifests are not trusted. Their digests become names of files, and their numbers go into messages with fixed sizes.
+# Manifests are untrusted input. Their digests become file names, and their numbers go into fixed-width message fields.
 Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 # Unix milliseconds up to the year 9999.
 Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
-# The limit of the coordinator.
+# Matches the coordinator's limit.
 _MAX_POLICIES = 1_000
 MAX_NAMED_INDEXES = 1_000
-# Older ancestors are forgotten, and count as unrelated clusters.
+# Older ancestors are forgotten, and are treated as unrelated clusters.
 MAX_ANCESTORS = 100
 MAX_KNOWN_REPOSITORIES = 1_000
 MAX_USER_TABLE_BYTES = 128 << 20
-# This many packs fit into a manifest of MAX_SEALED_BYTES, beside its other fields.
+# The number of packs that always fit in a manifest of MAX_SEALED_BYTES, along with its other fields.
 GUARANTEED_PACKS = 140_000
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
 
 class ManifestPosition(msgspec.Struct, frozen=True):
-    """The log position of a snapshot. `time_ms` is the calendar time of this position, in Unix milliseconds."""
+    """The log position of a snapshot. `time_ms` is its wall-clock time, in Unix milliseconds."""
 
     term: Count
     index: Count
@@ -82,9 +83,10 @@ class ManifestPosition(msgspec.Struct, frozen=True):
 
 
 class Takeover(msgspec.Struct, frozen=True):
-    """Where a promoted standby left the archive of its primary, `cluster_id`.
+    """The point at which a promoted standby stopped following the archive of its primary, `cluster_id`.
 
-    It has all changes up to `position`, and all before `time_ms`, in Unix milliseconds on the clocks of the primary.
+    The standby applied all changes up to `position`, and all changes before `time_ms`, which is in Unix milliseconds
+    on the primary's clocks.
     """
 
     cluster_id: Name
@@ -95,18 +97,19 @@ class Takeover(msgspec.Struct, frozen=True):
 
     @property
     def position(self) -> ChangePosition:
-        """The last position in the log of the primary that the standby has applied."""
+        """The last position in the primary's log that the standby applied."""
         return ChangePosition(self.index, self.number)
 
 
 class Ancestor(msgspec.Struct, frozen=True):
-    """A cluster from which another one was restored or salvaged, and the last index of its log that was taken over."""
+    """A cluster from which another cluster descends. `index` is the last log index that the descendant inherited."""
 
     cluster_id: Name
     index: Count
-    # Its last index in the repository at the restore. A later one shows that it has continued. 0: unknown.
+    # Its last index in the repository at the time of the restore, or 0 if unknown. A higher index proves that the
+    # ancestor kept running.
     end_index: Count = 0
-    # Set if the descendant was its standby, and was promoted. A rehearsal does not count.
+    # Set if the descendant was its standby and was promoted, except in a rehearsal.
     takeover: Takeover | None = None
 
 
@@ -121,7 +124,7 @@ class DatabaseSummary(msgspec.Struct, frozen=True):
 
 
 class TableSummary(msgspec.Struct, frozen=True):
-    """The object with the page table. Its name is the BLAKE3-256 of its bytes."""
+    """A reference to the page table object, which is named after the BLAKE3-256 of its bytes."""
 
     digest: Digest
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_TABLE_BYTES)]
@@ -129,23 +132,23 @@ class TableSummary(msgspec.Struct, frozen=True):
 
 
 class UserTableSummary(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The object with the users, and the numbers of users and tokens in it. Its name is the BLAKE3-256 of its bytes."""
+    """A reference to the user table object, which is named after the BLAKE3-256 of its bytes."""
 
     digest: Digest
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_USER_TABLE_BYTES)]
     user_count: Count
     token_count: Count
-    # Whether the cluster's change log has the later changes of users. The first archives lacked them.
+    # Whether the cluster's change log records later changes to users. Early versions did not archive them.
     changes_logged: bool = False
-    # Only after archived changes: the users that are left out, because their last change lacks its secret.
+    # Set only after archived changes are applied: the users that are omitted because their last change has no secret.
     lost_users: tuple[str, ...] = ()
 
 
 class PackSummary(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     """A pack to which the page table refers. Its name is the BLAKE3-256 of its bytes.
 
-    Hourly snapshots of a terabyte have 20 million of these entries after a month, and nearly all are repetitions. So
-    code that visits all manifests puts them into sets, and does its real work once for each distinct pack.
+    A month of hourly snapshots of a terabyte contains 20 million of these entries, nearly all duplicates. Code that
+    visits all manifests should therefore collect them in sets, and process each distinct pack once.
     """
 
     digest: Digest
@@ -167,9 +170,9 @@ class Totals(msgspec.Struct, frozen=True):
     bytes_stored: Count
     bytes_read: Count
     bytes_uploaded: Count
-    # Bytes of packs that the backup has fetched from the repository, mostly the bases of deltas.
+    # Pack bytes that the backup downloaded from the repository, mostly the bases of deltas.
     bytes_downloaded: Count = 0
-    # Pages that are stored as deltas, whichever backup has uploaded them.
+    # Pages that are stored as deltas, regardless of which backup uploaded them.
     delta_pages: Count = 0
 
 
@@ -194,10 +197,10 @@ class SourceState(msgspec.Struct, frozen=True):
     level: Count
     # The lowest id that no database has ever had.
     next_database: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
-    # The first MAX_NAMED_INDEXES of them, and the number of all.
+    # The list is truncated to MAX_NAMED_INDEXES entries. The count includes all unbuilt indexes.
     unbuilt_indexes: Annotated[list[UnbuiltIndex], msgspec.Meta(max_length=MAX_NAMED_INDEXES)]
     unbuilt_index_count: Count
-    # Whether the snapshot has the id allocation and the owners of DICTIONARY keys, and names its unbuilt indexes.
+    # Whether the snapshot includes the id allocation, the owners of DICTIONARY keys, and the list of unbuilt indexes.
     has_full_state: bool = True
 
 
@@ -209,25 +212,25 @@ class ProtectionDocument(msgspec.Struct, frozen=True):
 
 
 class SnapshotContent(msgspec.Struct, frozen=True, kw_only=True):
-    """The first part of a manifest: the data of a snapshot, and its objects. Checks of objects need no more."""
+    """The part of a manifest that describes the snapshot's data and objects. It is all that object checks need."""
 
     snapshot_id: str
     content_id: Digest
-    # The digest of the counts and checksums of all record clusters. Empty: a row of the table has no checksum.
+    # The digest of the counts and checksums of all record clusters. Empty if any page table row has no checksum.
     records_checksum: Name = ""
     # True if the snapshot contains all databases of the cluster, not only selected ones.
     complete: bool
     databases: Annotated[list[DatabaseSummary], msgspec.Meta(max_length=DATABASES)]
     table: TableSummary
     packs: list[PackSummary]
-    # None: the snapshot has no users, for example because the repository is plain, or the backup selected databases.
+    # None if users are not included, for example in an unencrypted repository or a backup of selected databases.
     user_table: UserTableSummary | None = None
     totals: Totals
     format: int = FORMAT_VERSION
 
     @property
     def size_limit_fraction(self) -> float:
-        """How close the snapshot is to the nearest limit of its size: pages, segments or packs. 1 is the limit."""
+        """The fraction used of the tightest size limit (pages, segments or packs). At 1, the limit is reached."""
         return max(
             self.totals.pages / SNAPSHOT_PAGES,
             self.table.rows / GUARANTEED_TABLE_ROWS,
@@ -242,44 +245,44 @@ class SnapshotContent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotState(SnapshotContent, frozen=True, kw_only=True):
-    """The content, and the state of the cluster that it comes from: its identity, its lineage and its settings."""
+    """A snapshot's content, plus the identity, lineage and settings of the cluster that it was taken from."""
 
     cluster_id: Name
     cluster_name: Name
     log_position: ManifestPosition
-    # The archive of the snapshot's own lineage has a checkpoint with this log time. 0: unknown.
+    # The log time of the checkpoint, or 0 if unknown. It links the snapshot to the archive of its own lineage.
     checkpoint_log_time_ms: Count = 0
     source: SourceState
-    # The nearest first.
+    # Nearest first.
     ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
-    # What an operator has confirmed to be outside this lineage: ids of clusters that have the same name, and ids of
-    # snapshots that this cluster made before it was set back to an earlier state.
+    # The ids of clusters with the same name that an operator confirmed to be outside this lineage.
     unrelated_clusters: list[Name] = []
+    # The ids of snapshots that this cluster took before it was rolled back, as confirmed by an operator.
     abandoned_snapshots: list[Name] = []
     # The timeline that began when an operator confirmed such a new lineage, and the timelines before it.
     timeline: Name = ""
     earlier_timelines: list[Name] = []
-    # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
+    # The cluster's policies, or None if unknown. A restored cluster inherits them in a paused state.
     policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_MAX_POLICIES)] | None = None
-    # What the cluster remembers about its repositories. A restored cluster remembers the same.
+    # The protection that the cluster has recorded for each repository. A restored cluster inherits these records.
     repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
     # The certificate authorities that the cluster trusted. A staging cluster must trust none of them.
     authority_fingerprints: list[Digest] = []
 
     @property
     def timeline_id(self) -> str:
-        """The id of the archive that has the later changes. The first timeline of a cluster has the cluster's id."""
+        """The id of the archive that contains the later changes. A cluster's first timeline uses the cluster id."""
         return self.timeline or self.cluster_id
 
 
 class Manifest(SnapshotState, frozen=True, kw_only=True):
-    """The content, the cluster's state, and the run of the backup. It is stored as one flat document.
+    """A snapshot's content, the cluster's state, and details of the backup run, stored as one flat document.
 
-    The worker creates the manifest, and the coordinator adds what only it knows before publishing.
+    The snapshot worker creates the manifest, and the coordinator adds its own fields before publishing it.
     """
 
     node_id: Count
-    # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
+    # If not empty, how the first pass differed from the rolling checksums, which caused all records to be read again.
     reread_reason: str = msgspec.field(default="", name="reread_why")
     # The snapshot from which unchanged pages were reused. This snapshot does not depend on it.
     base: str | None
@@ -291,30 +294,32 @@ class Manifest(SnapshotState, frozen=True, kw_only=True):
     # The content id that each replica has confirmed or computed at the log position, by node id.
     replica_content_ids: dict[NodeId, Name] | None = None
     software: str = ""
-    # The policy of the cluster `cluster_id` that started the backup; empty: a user started it.
+    # The policy in cluster `cluster_id` that started the backup. Empty if a user started it.
     policy: Name = ""
-    # True if an operator started this run of the policy, and not its schedule.
+    # True if this run of the policy was started by an operator instead of the schedule.
     manual_run: bool = False
 
 
 def summarise_databases(table: PageTable) -> list[DatabaseSummary]:
     """Return the totals of each database in a table."""
-    totals_by_database = [[0, 0, 0] for _ in table.databases]
+    records = [0] * len(table.databases)
+    segments = [0] * len(table.databases)
+    bytes_raw = [0] * len(table.databases)
     for row in table.rows:
-        totals = totals_by_database[row.database]
-        totals[0] += row.records
-        totals[1] += 1
-        totals[2] += row.raw_length
+        records[row.database] += row.records
+        segments[row.database] += 1
+        bytes_raw[row.database] += row.raw_length
     return [
-        DatabaseSummary(database.name, database.id, *totals)
-        for database, totals in zip(table.databases, totals_by_database, strict=True)
+        DatabaseSummary(database.name, database.id, records[index], segments[index], bytes_raw[index])
+        for index, database in enumerate(table.databases)
     ]
 
 
 def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
-    """Return what a reader of one database may know of a manifest. A new field stays secret until it is added here.
+    """Return a redacted manifest for a user who may read only the database `name`.
 
-    The result names no objects. Its content id, its table and its totals are zeros.
+    The fields are an allowlist, so a new field stays hidden until it is added here. The result references no objects,
+    and its content id, page table and totals are zeroed.
     """
     indexes = [index for index in manifest.source.unbuilt_indexes if index.database == name]
     source = msgspec.structs.replace(manifest.source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
@@ -333,7 +338,7 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
         databases=[database for database in manifest.databases if database.name == name],
         complete=False,
         content_id=NO_DIGEST,
-        table=TableSummary(NO_DIGEST, 0, 0),
+        table=TableSummary(NO_DIGEST, size=0, rows=0),
         packs=[],
         totals=Totals(**dict.fromkeys(Totals.__struct_fields__, 0)),
         base=None,
@@ -341,11 +346,11 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Return the bytes of a manifest.
+    """Encode a manifest as sealed JSON, and verify that it can be read back.
 
     Raises:
-        SnapshotTooLarge: it names more packs than readers accept.
-        SnapshotUnreadable: readers would refuse a value.
+        SnapshotTooLarge: it lists more packs than readers accept.
+        SnapshotUnreadable: readers would reject one of its values.
     """
     data = seal_json(manifest)
     if len(data) > MAX_SEALED_BYTES:
@@ -358,12 +363,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def encode_withdrawal(snapshot_id: str, reason: str) -> bytes:
-    """Return the object that takes the name of a manifest, so that the snapshot can never be published."""
+    """Return a withdrawal: a tombstone that is stored at a manifest's key, so the snapshot can never be published."""
     return seal_json({"format": FORMAT_VERSION, "withdrawn": snapshot_id, "why": reason})
 
 
 def is_withdrawal(data: bytes) -> bool:
-    """Return whether an object with the name of a manifest is a withdrawal."""
+    """Return whether the object at a manifest's key is a withdrawal."""
     try:
         return "withdrawn" in unseal_json(data)
     except MalformedObject:
@@ -371,22 +376,22 @@ def is_withdrawal(data: bytes) -> bool:
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Return the manifest in an object.
+    """Verify and decode a stored manifest.
 
     Raises:
-        MalformedObject: the object was changed, or the version of its format is unknown.
+        MalformedObject: the object was modified, or its format version is unknown.
     """
     manifest = unseal_json_as(Manifest, data, *_READABLE_FORMATS, upgrade=_upgrade_manifest)
     if not is_snapshot_id(manifest.snapshot_id):
-        raise MalformedObject(f"`{manifest.snapshot_id}` is not the id of a snapshot")
+        raise MalformedObject(f"`{manifest.snapshot_id}` is not a valid snapshot id")
     return manifest
 
 
 def _upgrade_manifest(document: dict[str, Any]) -> dict[str, Any]:
-    """Return a stored manifest in today's form. Only this function knows what earlier versions wrote.
+    """Convert a stored manifest, which is not validated yet, to the current form. All such conversions belong here.
 
-    Versions 0.1 and 0.2 used the name of a cluster as its id, and wrote no `source`. Below level 3, a snapshot did not
-    have the full state. Other missing keys get the defaults of `Manifest`. The document is not validated yet.
+    Versions 0.1 and 0.2 used the cluster name as the id, and wrote no `source`. Below cluster level 3, snapshots did
+    not include the full state. Other missing keys get the defaults of `Manifest`.
     """
     source = document.get("source")
     if source is None:

@@ -1,10 +1,11 @@
-"""The pages of a snapshot: the page that describes a database, the limits of segments, and the page table.
+"""The pages of a snapshot, and the page table that locates them. See docs/formats/snapshot.md.
 
-Segments contain the records of the other pages. core/native/src/segment.rs encodes and decodes them. The bytes of all
-pages depend only on their content. The page table has the place of each segment.
+There are three kinds of page. A *record page* holds a range of records, and is encoded by core/native/src/segment.rs.
+A *database page* holds the definition of a database. An *owner page* maps DICTIONARY index keys to their records. Each
+page is stored as one or more *segments*, and its bytes depend only on its content.
 
-The content id is the digest of all records. It does not depend on the order in packs. It is a Merkle tree hash as in
-RFC 9162, section 2.1.1, with BLAKE3-256 instead of SHA-256. Formats: docs/formats/snapshot.md.
+The *content id* is a digest of all pages, independent of how they are arranged in packs. It is a Merkle tree hash as
+in RFC 9162, section 2.1.1, with BLAKE3-256 instead of SHA-256.
 """
 
 from __future__ import annotations
@@ -30,20 +31,24 @@ PAGE_POSITIONS = 1024
 # A segment ends before the record that would make it longer than this.
 SEGMENT_BYTES = 4 << 20
 _MAGIC = b"QSG\x01"
+# Magic and record count. They are followed by all positions within the page, and then by all versions.
 _HEADER = struct.Struct(">4sI")
-# A node stores a record as this header, with version and kind, and the body: docs/formats/node-directory.md.
+_POSITION_BYTES = 2
+_VERSION_BYTES = 4
+# A node stores a record as this header (version and kind) followed by the body: docs/formats/node-directory.md.
 STORED_HEADER = struct.Struct(">IB")
 
 
 def get_position_range(page: int, raw: bytes) -> range:
     """Return the positions from the first to the last record of a well-formed segment."""
-    # The magic and the count come first. Then each record has two bytes for its position in the page.
-    first, last = (int.from_bytes(raw[offset : offset + 2]) for offset in (8, 6 + 2 * parse_record_count(raw)))
+    last_offset = _HEADER.size + _POSITION_BYTES * (parse_record_count(raw) - 1)
+    first = int.from_bytes(raw[_HEADER.size : _HEADER.size + _POSITION_BYTES])
+    last = int.from_bytes(raw[last_offset : last_offset + _POSITION_BYTES])
     return range(page * PAGE_POSITIONS + first, page * PAGE_POSITIONS + last + 1)
 
 
 def parse_record_count(raw: bytes) -> int:
-    """Return the number of records that the header of a segment states.
+    """Return the record count from a segment's header.
 
     Raises:
         MalformedObject: the bytes are not a segment of a known version.
@@ -59,25 +64,26 @@ def parse_record_count(raw: bytes) -> int:
 def find_highest_version(raw: bytes) -> int:
     """Return the highest version of the records in a well-formed segment."""
     count = parse_record_count(raw)
-    versions: tuple[int, ...] = struct.unpack_from(f">{count}I", raw, _HEADER.size + 2 * count)
+    versions: tuple[int, ...] = struct.unpack_from(f">{count}I", raw, _HEADER.size + _POSITION_BYTES * count)
     return max(versions, default=0)
 
 
 def replace_versions(raw: bytes, version: int) -> bytes:
-    """Return a valid segment with the same version for all its records."""
+    """Return a copy of a well-formed segment in which every record has the given version."""
     count = parse_record_count(raw)
-    start = _HEADER.size + 2 * count
-    return b"".join((raw[:start], version.to_bytes(4) * count, raw[start + 4 * count :]))
+    start = _HEADER.size + _POSITION_BYTES * count
+    end = start + _VERSION_BYTES * count
+    return b"".join((raw[:start], version.to_bytes(_VERSION_BYTES) * count, raw[end:]))
 
 
 _FORMAT = "quiesce-database/1"
 _FORMAT_WITH_ALLOCATION = "quiesce-database/2"
-# The largest `float` of protobuf, and the text that ProtoJSON writes for it. Its parser refuses this text.
+# The largest protobuf `float`, and the rounded value that ProtoJSON writes for it, but that its own parser rejects.
 _MAX_FLOAT = float.fromhex("0x1.fffffep127")
 _MAX_FLOAT_ROUNDED = 3.4028235e38
-# A longer page is split into several segments. This happens if an import has preserved many sections.
+# A larger database page is split into several segments. This happens if an import preserved many sections.
 _SEGMENT_BYTES = 4 << 20
-# A definition has at most 8 MiB (`DEFINITION_BYTES` in quiesce.limits). As JSON it can take seven times as much.
+# A definition is at most 8 MiB (`DEFINITION_BYTES` in quiesce.limits), but can be seven times as large as JSON.
 MAX_PAGE_BYTES = 64 << 20
 
 
@@ -92,14 +98,14 @@ def get_id_allocation(database: Database) -> IdAllocation:
 
 
 def normalize_database(database: Database) -> Database:
-    """Return the part of a definition that belongs into a snapshot.
+    """Return a copy of a database definition with only the fields that belong in a snapshot.
 
-    Values that each cluster assigns by itself are left out: the id, the time of the last change, and the record counts.
-    The state is included only if it is IMPORTING, so that an unfinished import is not restored as a complete database.
-    An index that is not built yet is left out: a restore builds all indexes, and would fail at a duplicate key.
+    Values that each cluster assigns itself are omitted: the id, the time of the last change, and the record counts.
+    The state is kept only if it is IMPORTING, so that an unfinished import is not restored as a complete database.
+    Unbuilt indexes are omitted, because a restore builds all indexes, and would fail on a duplicate key.
 
-    The id allocation is left out if it follows from the rest. So a store that was restored from a snapshot without it
-    has the content id of that snapshot.
+    The id allocation is omitted if it can be derived from the other fields. This way, a store that was restored from
+    a snapshot without an allocation has the same content id as that snapshot.
     """
     normalized = Database()
     normalized.CopyFrom(database)
@@ -119,7 +125,7 @@ def normalize_database(database: Database) -> Database:
 
 
 def encode_database_page(database: Database) -> bytes:
-    """Return the page of a database."""
+    """Encode a database definition as canonical JSON."""
     normalized = normalize_database(database)
     document = json_format.MessageToDict(normalized, preserving_proto_field_name=True)
     document["format"] = _FORMAT_WITH_ALLOCATION if normalized.HasField("allocation") else _FORMAT
@@ -127,10 +133,10 @@ def encode_database_page(database: Database) -> bytes:
 
 
 def encode_database_segments(database: Database) -> list[tuple[bytes, int]]:
-    """Return the page of a database in segments, each with its number of records, which is 0.
+    """Encode a database page as a list of `(segment, record count)`. The record count is always 0.
 
     Raises:
-        SnapshotUnreadable: readers would refuse the page, or would read another definition from it.
+        SnapshotUnreadable: readers would reject the page, or would decode a different definition from it.
     """
     page = encode_database_page(database)
     description = f"page of database `{database.name}`"
@@ -139,18 +145,18 @@ def encode_database_segments(database: Database) -> list[tuple[bytes, int]]:
     except MalformedObject as error:
         raise reasons.snapshot_unreadable(object=description, detail=error) from error
     if encode_database_page(decoded) != page:
-        raise reasons.snapshot_unreadable(object=description, detail="it changes when it is read")
+        raise reasons.snapshot_unreadable(object=description, detail="it decodes to a different definition")
     return [(page[start : start + _SEGMENT_BYTES], 0) for start in range(0, len(page), _SEGMENT_BYTES)]
 
 
 def decode_database_page(raw: bytes) -> Database:
-    """Return the database that a page describes. Its id is 0, and its state is ONLINE unless the page says otherwise.
+    """Decode a database page. The result has id 0, and is ONLINE unless the page specifies another state.
 
     Raises:
         MalformedObject: the bytes are not a database page of a known version.
     """
     if len(raw) > MAX_PAGE_BYTES:
-        raise MalformedObject(f"a database page has {len(raw)} bytes, and the limit is {MAX_PAGE_BYTES}")
+        raise MalformedObject(f"a database page of {len(raw)} bytes is over the limit of {MAX_PAGE_BYTES}")
     try:
         document: dict[str, Any] = json.loads(raw, parse_float=_parse_float)
         page_format = document.pop("format")
@@ -163,7 +169,7 @@ def decode_database_page(raw: bytes) -> Database:
             raise
         raise MalformedObject(f"a database page cannot be read: {type(error).__name__}: {error}") from error
     if any(cluster >= 1 << 15 for cluster in database.allocation.dropped_clusters):
-        raise MalformedObject("a database page has an invalid id of a dropped record cluster")
+        raise MalformedObject("a database page lists a dropped record cluster with an invalid id")
     if database.state == DatabaseState.DATABASE_STATE_UNSPECIFIED:
         database.state = DatabaseState.DATABASE_STATE_ONLINE
     return database
@@ -174,23 +180,24 @@ def _parse_float(text: str) -> float:
     return math.copysign(_MAX_FLOAT, number) if abs(number) == _MAX_FLOAT_ROUNDED else number
 
 
-# A key of a DICTIONARY index, without the ids of database and index, and the id of its record. None: no record has it.
+# A DICTIONARY index key (without its database and index prefix), and the id of the record that owns it, or None.
 KeyOwner = tuple[bytes, tuple[int, int] | None]
 _OWNERS_MAGIC = b"QKO\x01"
 # Length of the key, record cluster (-1: none), position.
 _OWNER = struct.Struct(">HhQ")
-# The number of an owner page is the id of its index, followed by this many bits that count its pages.
+# An owner page's number consists of the index id in the high bits, and a page counter in this many low bits.
 OWNER_PAGE_BITS = 21
 
 
 def encode_key_owners(owners: Iterable[KeyOwner]) -> Iterator[bytes]:
-    """Yield owner pages of about SEGMENT_BYTES at most. Without owners there is none."""
+    """Encode key owners as pages of up to about SEGMENT_BYTES. Yields nothing if there are no owners."""
     page = bytearray(_OWNERS_MAGIC)
     for key, rid in owners:
         if len(page) >= SEGMENT_BYTES:
             yield bytes(page)
             del page[len(_OWNERS_MAGIC) :]
-        page += _OWNER.pack(len(key), *(rid or (-1, 0))) + key
+        cluster, position = rid or (-1, 0)
+        page += _OWNER.pack(len(key), cluster, position) + key
     if page != _OWNERS_MAGIC:
         yield bytes(page)
 
@@ -214,12 +221,13 @@ def decode_key_owners(raw: bytes) -> list[KeyOwner]:
     return owners
 
 
-# Used instead of a record cluster for the pages without records: page 0 describes the database, and the others are
-# owner pages. They sort before the records.
+# The pseudo record cluster of the pages without records: page 0 is the database page, and the others are owner pages.
+# They sort before the record pages.
 DATABASE_PAGE = -1
-# The size before compression, and the number of rows that always fit: the largest possible row, a delta, takes 174
-# bytes. That leaves a million rows beyond SNAPSHOT_PAGES for the pages that have several segments.
+# The maximum size of a page table before compression.
 MAX_TABLE_BYTES = 512 << 20
+# The number of rows that always fit, given that the largest possible row, a delta, takes 174 bytes. This leaves a
+# million rows beyond SNAPSHOT_PAGES for pages with several segments.
 GUARANTEED_TABLE_ROWS = 3_000_000
 # LZ4 cannot compress anything by a larger factor.
 _MAX_LZ4_RATIO = 256
@@ -242,9 +250,9 @@ class TableDatabase(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeltaBase(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The older segment that a delta refers to. It is stored in full. The fields are those of `SegmentRow`.
+    """The older, fully stored segment that a delta refers to. The fields have the same meaning as in `SegmentRow`.
 
-    `delta_bytes` is the size of all deltas that successive snapshots have stored with this base. Only writers use it.
+    `delta_bytes` is the total size of the deltas that snapshots have stored against this base. Only writers use it.
     """
 
     digest: Digest
@@ -256,13 +264,13 @@ class DeltaBase(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
-    """One segment. `database` and `pack` are indexes into the table's lists.
+    """The page table row for one segment. `database` and `pack` are indexes into the table's lists.
 
-    `stamp` is the log index of the last change of the page. `checksum` is the sum of the hashes of the segment's
-    records. It is empty for a database page, and if the writer has stored none.
+    `stamp` is the log index at which the page last changed. `checksum` is the sum of the segment's record hashes. It
+    is empty for a database page, or if the writer did not store one.
 
-    With a `base`, the frame at `offset` is a delta. `digest` and `raw_length` are still those of the segment.
-    `signature` has offset and length of the signature of the full frame, in the pack of that frame.
+    If `base` is set, the frame at `offset` is a delta, but `digest` and `raw_length` still describe the full segment.
+    `signature` is `(offset, length)` of the full frame's signature, which is in the same pack as that frame.
     """
 
     database: int
@@ -287,7 +295,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
 
     @property
     def stored_frames(self) -> tuple[StoredFrame, ...]:
-        """`frames`, followed by the signature if there is one. That has no records, so its `raw_length` is 0."""
+        """`frames`, followed by the signature, if any. A signature contains no records, so its `raw_length` is 0."""
         if self.signature is None:
             return self.frames
         full = self.frames[0]
@@ -295,7 +303,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
 
     @property
     def frames(self) -> tuple[StoredFrame, ...]:
-        """The frames that a reader needs for the segment, in the order of their use."""
+        """The frames that are needed to read the segment, base first."""
         return (self,) if self.base is None else (self.base, self)
 
     @property
@@ -309,12 +317,12 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
         return self.cluster == DATABASE_PAGE and self.page > 0
 
 
-# The place of a frame in a pack, with the digest and the length of its content.
+# The location of a frame in a pack, with the digest and length of its content.
 StoredFrame = SegmentRow | DeltaBase
 
 
 class PageTable(msgspec.Struct, frozen=True, array_like=True):
-    """Databases ordered by name, the digests of the packs, and one row per segment, ordered by place."""
+    """A snapshot's databases (sorted by name), its pack digests, and one row per segment (sorted by `sort_key`)."""
 
     databases: list[TableDatabase]
     packs: list[Digest]
@@ -322,30 +330,32 @@ class PageTable(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def has_deltas(self) -> bool:
-        """Whether a segment is stored as a delta."""
+        """Whether any segment is stored as a delta."""
         return any(row.base for row in self.rows)
 
 
 def _validate_table(table: PageTable) -> None:
+    """Raise MalformedObject unless a page table is sorted, has no duplicates, and all its values are in range."""
     names = [database.name for database in table.databases]
     if any(a >= b for a, b in pairwise(names)):
         raise MalformedObject("the databases of a page table are not in order")
     if any(len(pack) != 32 for pack in table.packs) or len(set(table.packs)) != len(table.packs):
-        raise MalformedObject("the packs of a page table are not distinct digests")
+        raise MalformedObject("a page table contains invalid or duplicate pack digests")
     if any(a.sort_key >= b.sort_key for a, b in pairwise(table.rows)):
         raise MalformedObject("the rows of a page table are not in order")
+
     databases = len(names)
     packs = len(table.packs)
     for row in table.rows:
         for frame in row.frames:
             if not 0 <= row.database < databases or not 0 <= frame.pack < packs or len(frame.digest) != 32:
-                raise MalformedObject(f"the row of {row.sort_key} names a database or pack that is not in the table")
+                raise MalformedObject(f"row {row.sort_key} refers to a database or pack that is not in the table")
             if row.cluster < DATABASE_PAGE or min(row.page, row.segment, row.records, frame.offset, row.stamp) < 0:
-                raise MalformedObject(f"the row of {row.sort_key} has a number below 0")
+                raise MalformedObject(f"row {row.sort_key} contains a negative number")
             if frame.stored_length <= 0 or frame.raw_length <= 0:
-                raise MalformedObject(f"the row of {row.sort_key} is of an empty segment")
+                raise MalformedObject(f"row {row.sort_key} describes an empty segment")
         if len(row.checksum) not in (0, CHECKSUM_BYTES):
-            raise MalformedObject(f"the row of {row.sort_key} has a checksum of {len(row.checksum)} bytes")
+            raise MalformedObject(f"row {row.sort_key} has a checksum of {len(row.checksum)} bytes")
 
 
 def _select_magic(table: PageTable) -> bytes:
@@ -353,14 +363,14 @@ def _select_magic(table: PageTable) -> bytes:
 
 
 def encode_table(table: PageTable, nonce: bytes = b"") -> bytes:
-    """Return the object of a page table: magic, then one LZ4 frame of MessagePack.
+    """Encode a page table as a magic number followed by one LZ4 frame of MessagePack.
 
-    With a `nonce`, the same table gets another name. The nonce follows in a frame that LZ4 skips.
+    A `nonce` is appended as a skippable LZ4 frame. It gives the same table a different digest, and thus object name.
 
     Raises:
         MalformedObject: rows are out of order, or refer to a database or pack that is not in the table.
         SnapshotTooLarge: there are more rows than readers accept.
-        SnapshotUnreadable: readers would refuse a value.
+        SnapshotUnreadable: readers would reject one of its values.
     """
     _validate_table(table)
     packed = msgspec.msgpack.encode(table)
@@ -376,7 +386,7 @@ def encode_table(table: PageTable, nonce: bytes = b"") -> bytes:
 
 
 def decode_table(data: bytes) -> PageTable:
-    """Return the page table in an object.
+    """Decode and validate a stored page table.
 
     Raises:
         MalformedObject: its version is unknown, or its rows are out of order or refer to missing databases or packs.
@@ -385,7 +395,7 @@ def decode_table(data: bytes) -> PageTable:
         known = f"{_TABLE_MAGIC.hex()} or {_TABLE_WITH_DELTAS_MAGIC.hex()}"
         raise MalformedObject(f"a page table begins with {data[:4].hex()}, not {known}")
     try:
-        # The library reserves as much memory as the limit allows, and that counts for the limits of child processes.
+        # Keep the limit low, because LZ4 allocates that much, which counts against a child process's memory limit.
         limit = min(MAX_TABLE_BYTES, _MAX_LZ4_RATIO * len(data))
         packed, _ = decompress_frame(data[len(_TABLE_MAGIC) :], limit)
         table = msgspec.msgpack.decode(packed, type=PageTable)
@@ -393,7 +403,7 @@ def decode_table(data: bytes) -> PageTable:
         raise MalformedObject(f"a page table cannot be read: {error}") from error
     _validate_table(table)
     if not data.startswith(_select_magic(table)):
-        raise MalformedObject(f"a page table begins with {data[:4].hex()}, which does not fit its rows")
+        raise MalformedObject(f"a page table begins with {data[:4].hex()}, which does not match its rows")
     return table
 
 
@@ -419,7 +429,7 @@ def _encode_name(name: str) -> bytes:
 
 def compute_merkle_root(leaves: Iterable[bytes]) -> bytes:
     """Return the Merkle tree hash of the items."""
-    # Pairing neighbours, and moving up an odd last item, builds the tree of RFC 9162 without recursion.
+    # Hashing adjacent pairs, and carrying an unpaired last item up a level, builds the RFC 9162 tree without recursion.
     level = [blake3(b"\x00" + leaf).digest() for leaf in leaves]
     if not level:
         return blake3(b"").digest()

@@ -1,74 +1,75 @@
-# docs/guide/kubernetes.md describes these values. `quiesce init --kubernetes` writes a file with those of your cluster.
+# See docs/guide/kubernetes.md for details. `quiesce init --kubernetes` generates a values file for your cluster.
 
 image: quiesce:latest
-# From 3 to 7. Each node needs a machine of its own. Read the guide before you return to fewer nodes.
+# The number of nodes, from 3 to 7. Each node needs its own machine. Read the guide before you scale down.
 replicas: 3
-# The volume of each node. An empty class is the default class of the cluster.
+# The size and storage class of each node's volume. Leave the class empty to use the Kubernetes default.
 storage: 50Gi
 storageClass: ""
-# For a trial on kind, minikube or Docker Desktop: nodes may share a machine, and pods request almost no CPU and memory.
-# The loss of that machine then destroys all replicas, and backups slow clients down.
+# Lets nodes share a machine and request almost no CPU or memory, for trials on kind, minikube or Docker Desktop.
+# Losing that machine then destroys all replicas, and backups slow down clients.
 singleMachine: false
 
-# The name of the cluster. It cannot change later. Each installation and each restore gets a random id beside it.
+# The cluster name, which cannot be changed later. Each installation and restore also gets a random cluster id.
 clusterName: shop
 # The bucket for backups: see docs/guide/repositories.md.
 repository: s3://backups/shop
 # Buckets for copies, by name. For example, offsite: s3://offsite/shop?profile=offsite
 repositories: {}
 
-# The Secret with the file `repository.key`. Empty: the repositories are not encrypted.
+# The Secret that contains the file `repository.key`. Leave it empty if the repositories are not encrypted.
 keySecret: quiesce-key
-# The credentials of the buckets are in one of these Secrets, or come from the service account.
-# This one has variables: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+# Bucket credentials come from one of the next two Secrets, or from the service account.
+# This Secret contains the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 repositorySecret: quiesce-s3
-# This one has the files of ~/.aws: `credentials` and `config`. It is mounted at /etc/quiesce-profiles.
+# This Secret contains the files `credentials` and `config` from ~/.aws. It is mounted at /etc/quiesce-profiles.
 profileSecret: quiesce-profiles
-# Of nodes, coordinators and Jobs.
+# The service account for nodes, coordinators and Jobs.
 serviceAccount:
   name: quiesce
-  # False: it exists already.
+  # Set this to false to use an existing service account.
   create: true
   # For example, eks.amazonaws.com/role-arn.
   annotations: {}
-# More variables for nodes and coordinators, such as QUIESCE_COORDINATOR_LEASE or HTTPS_PROXY. They are no secrets.
+# Extra environment variables for nodes and coordinators, such as QUIESCE_COORDINATOR_LEASE or HTTPS_PROXY.
+# They are stored in a ConfigMap, so do not put secrets here.
 # For a large store, set QUIESCE_NODE_CACHE_SIZE and QUIESCE_NODE_CHECKPOINT_RATE: see docs/guide/production.md.
 settings: {}
 
 bootstrap:
-  # Start from a backup. Only `helm install` restores, and only into empty volumes.
+  # Create the cluster from a backup. This works only with `helm install`, and only if the volumes are empty.
   recovery:
-    # An id, or `latest`. Without `snapshot`, `at` and `before`, there is no restore.
+    # A snapshot id, or `latest`. Nothing is restored unless `snapshot`, `at` or `before` is set.
     snapshot: ""
-    # With continuous backup: `end`, a time with its zone, or a log position. Quote it.
+    # The point to restore with continuous backup: `end`, a time with a time zone, or a log position. Quote the value.
     at: ""
-    # Or the id of a statement, for the state before it. Quote it.
+    # Alternatively, restore the state just before the statement with this id. Quote the value.
     before: ""
-    # `default` for `repository`, or a name in `repositories`.
+    # Where to restore from: `default` for the main `repository`, or a name from `repositories`.
     repository: default
-    # The name or the id of the snapshot's cluster. Empty: `clusterName`.
+    # The name or id of the cluster that was backed up. Defaults to `clusterName`.
     sourceCluster: ""
-    # After the restore, follow the archive in that repository, and refuse writes: docs/guide/standby.md.
+    # Create a read-only standby that keeps following the repository's archive. See docs/guide/standby.md.
     standby: false
 
-# Labels of all objects and pods.
+# Labels to add to all objects and pods.
 commonLabels: {}
 
-# The values from here to `extraVolumeMounts` apply to every pod, and have the format of Kubernetes. The same key under
-# `nodes`, `coordinators`, `jobs` or `web` replaces the value for these pods.
+# The values from here to `extraVolumeMounts` apply to every pod, and use the standard Kubernetes format. To override
+# one for a single component, set the same key under `nodes`, `coordinators`, `jobs` or `web`.
 # For example, [{name: registry}].
 imagePullSecrets: []
 imagePullPolicy: ""
 nodeSelector: {}
 tolerations: []
-# The rule that keeps nodes on different machines is added to it.
+# The chart adds its own rule, which keeps nodes on different machines.
 affinity: {}
-# Empty: if possible, nodes are in different zones, and coordinators on different machines.
+# By default, nodes are spread across zones and coordinators across machines, where possible.
 topologySpreadConstraints: []
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}
-# Empty: user and group 10001, as the Pod Security Standard "restricted" allows.
+# By default, pods run as user and group 10001, which satisfies the "restricted" Pod Security Standard.
 podSecurityContext: {}
 # Put credentials under `nodes` and `coordinators`, so that the web server does not get them.
 extraEnv: []
@@ -87,10 +88,10 @@ coordinators:
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {memory: 2Gi}
-  # A restore drill restores a whole snapshot there.
+  # The size of /tmp, into which a restore drill restores a whole snapshot.
   temporaryStorage: 50Gi
 
-# The restore, and the check of the members before an upgrade or a rollback.
+# The Jobs that restore a backup, and that check the cluster members before an upgrade or rollback.
 jobs:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
@@ -99,12 +100,13 @@ jobs:
 # The status page and OrientDB's HTTP interface: see docs/guide/monitoring.md.
 web:
   enabled: false
-  # A Secret with `tls.crt` and `tls.key`, for HTTPS at the Service quiesce-web. Empty: only `kubectl port-forward` works.
-  # Do not make it with `quiesce certs issue`: such a certificate has all rights.
+  # A Secret with `tls.crt` and `tls.key`, used to serve HTTPS through the quiesce-web Service. Without it, the server
+  # is reachable only with `kubectl port-forward`.
+  # Do not create this certificate with `quiesce certs issue`, because it would grant all rights in the cluster.
   tlsSecret: ""
-  # Host names that browsers use, besides those of the Service.
+  # The host names that browsers use, in addition to the Service's own names.
   names: []
-  # Not the account of the daemons, because that may have access to the buckets.
+  # Do not use the daemons' service account, which may have access to the buckets.
   serviceAccountName: default
   resources:
     requests: {cpu: 100m, memory: 256Mi}

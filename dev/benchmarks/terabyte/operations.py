@@ -30,7 +30,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_coordinator.health.monitor import ARCHIVE_PROBE_INTERVAL_S
 from quiesce_coordinator.upkeep import pruner
 from quiesce_coordinator.upkeep.repository_monitor import MAX_CHECK_INTERVAL_S
-from quiesce_coordinator.upkeep.window import WindowPromise, WindowState, assess_window
+from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window
 from quiesce_core.repository import RecoveryPoint
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
@@ -134,7 +134,7 @@ class ModelProcess:
     def _check(self) -> RecoveryWindow:
         window = compute_window(self._store.open_repository())
         timeline = window.timelines[CLUSTER_ID]
-        assert not assess_window(WindowState("", 0), timeline, WindowPromise()).needs_snapshot
+        assert not assess_window(WindowState("", 0), timeline, WindowRequirement()).needs_snapshot
         assert not timeline.outline.gaps
         assert not window.damaged_ids
         return window

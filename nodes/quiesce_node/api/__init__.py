@@ -1,5 +1,5 @@
 """The gRPC services of a node.
 
-Start with `records.py`, which has the whole path of a read and of a write. A service never writes to the store: every
-change is a command in the log.
+Start with `records.py`, the entry point for reads and writes. Services never write to the store directly: they
+propose each change as a command in the Raft log.
 """

@@ -1,4 +1,4 @@
-"""The gRPC service `Audit`: reads the audit log, and proposes the entries of all daemons."""
+"""The `Audit` gRPC service. The audit log is replicated state, so all daemons send their entries to the leader."""
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ from quiesce_node.api.views import ViewProvider
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 
-# Reading them takes some milliseconds, and other calls wait meanwhile.
+# Reading this many entries blocks the event loop for a few milliseconds.
 _PAGE_ENTRIES = 500
-# More than the rest of an answer needs.
+# An upper bound for the size of a response without its entries.
 _STATE_BYTES = 100
+# The protobuf tag and length of one entry.
+_ENTRY_OVERHEAD_BYTES = 5
 
 
 class AuditService(audit_pb2_grpc.AuditServicer, audit_log_pb2_grpc.AuditLogServicer):
@@ -32,24 +34,26 @@ class AuditService(audit_pb2_grpc.AuditServicer, audit_log_pb2_grpc.AuditLogServ
     async def List(
         self, request: audit_pb2.ListAuditEntriesRequest, context: Context
     ) -> audit_pb2.ListAuditEntriesResponse:
-        """Return a part of a chain."""
+        """Return a page of entries from one audit chain. Omit the oldest ones if the response would be too large."""
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
                 entries, state = view.read_audit_entries(request.chain, request.before, _PAGE_ENTRIES)
-        bytes_left = get_max_response_bytes(request) - _STATE_BYTES - sum(entry.ByteSize() + 5 for entry in entries)
+
+        entries_bytes = sum(entry.ByteSize() + _ENTRY_OVERHEAD_BYTES for entry in entries)
+        bytes_left = get_max_response_bytes(request) - _STATE_BYTES - entries_bytes
         while bytes_left < 0 and len(entries) > 1:
-            bytes_left += entries.pop(0).ByteSize() + 5
+            bytes_left += entries.pop(0).ByteSize() + _ENTRY_OVERHEAD_BYTES
         return audit_pb2.ListAuditEntriesResponse(entries=entries, state=state)
 
     async def Append(
         self, request: audit_log_pb2.AppendAuditEntriesRequest, context: Context
     ) -> audit_log_pb2.AppendAuditEntriesResponse:
-        """Propose entries of the daemon that calls."""
+        """Append the calling daemon's entries to the audit log."""
         timeout_s = self._calls.admit_change(context, request)
         caller = CALLER.get()
         for entry in request.entries:
             entry.daemon = caller.name if caller is not None else ""
-        # Nodes of different versions may have other limits. The limits in the command are the same for all replicas.
+        # The command carries the limits, so that replicas that run different versions still apply it identically.
         request.maximum = AUDIT_ENTRIES
         request.maximum_per_user = AUDIT_USER_ENTRIES
         request.delete_before_ms = max(0, self._proposals.calendar_ms() - AUDIT_DAYS * DAY_MS)

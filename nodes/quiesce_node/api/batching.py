@@ -1,10 +1,10 @@
-"""Calls that carry several independent requests.
+"""Executes `Combine` calls, in which a client batches several independent requests, called parts.
 
-A gRPC call costs about 400 microseconds at each end. A stream in both directions would cost less, but gRPC buffers a
-whole message for each open stream before any limit applies.
+Clients batch requests because each gRPC call costs about 400 microseconds at each end. A bidirectional stream would
+be cheaper, but gRPC buffers a complete message for each open stream before any limit applies.
 
-Small writes of one call share a log entry, and small reads share a read barrier and a view. So each of them costs
-little more than its own data. All other requests are executed like calls of their own.
+The small writes of a call share one log entry, and its small reads share one read barrier and one view, so they have
+very little overhead. Every other request is executed as if it were a separate call.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ from quiesce_node.store.view import LOOKUP_LIMIT
 
 Part = CombineResponse.Part
 Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
-# The tags and lengths around one part of an answer.
+# The protobuf tags and lengths around one part of a response.
 _PART_BYTES = 16
-# Larger writes get log entries of their own, so that the others do not wait for them.
+# A larger write gets its own log entry, so that it does not delay the small writes.
 _SMALL_WRITE_BYTES = 8 << 10
-# The reads of one call run in one step of the event loop, and read at most this many records together.
+# The batched reads of a call block the event loop, so their total number of records is limited.
 _MAX_BATCHED_RECORDS = 256
 _log = structlog.get_logger("records")
 
 
 class BatchExecutor:
-    """Executes the requests of combined calls. Each gets its own answer or error.
+    """Executes the requests in `Combine` calls. Each request gets its own response or error.
 
-    `get` and `lookup` are the handlers of single calls.
+    `get` and `lookup` handle the reads that cannot be batched.
     """
 
     def __init__(
@@ -74,6 +74,7 @@ class BatchExecutor:
         get: Callable[[GetRequest, Context], Awaitable[GetResponse]],
         lookup: Callable[[LookupRequest, Context], Awaitable[LookupResponse]],
     ) -> None:
+        """Set up the execution of batched requests. `get` and `lookup` handle the reads that must run individually."""
         self._scheduler = scheduler
         self._writes = writes
         self._get = get
@@ -85,15 +86,19 @@ class BatchExecutor:
         self._open_requests = calls.create_pool("combined_requests", OPEN_BATCHED_REQUESTS)
 
     async def execute(self, request: CombineRequest, context: Context) -> AsyncIterator[CombineResponse]:
-        """Execute the requests at the same time, and yield the answers as they come.
+        """Execute the requests of a call concurrently, and yield their responses in order of completion.
+
+        Each request gets an equal share of the maximum response size. Responses that are ready at the same time are
+        merged into one message.
 
         Raises:
-            InvalidRequest: there is no request, or there are too many.
-            NodeOverloaded: the open calls of this caller carry too many.
+            InvalidRequest: the call contains no requests, or too many.
+            NodeOverloaded: the caller has too many batched requests in flight.
         """
         count = len(request.parts)
         if not 0 < count <= BATCHED_REQUESTS:
             raise InvalidRequest(detail=f"the call has {count} parts; it must have 1 to {BATCHED_REQUESTS}")
+
         limit_bytes = max(1, get_max_response_bytes(request) // count - _PART_BYTES)
         slot = self._open_requests.acquire(PRINCIPAL.get(), count)
         running: set[asyncio.Future[CombineResponse]] = set()
@@ -113,7 +118,11 @@ class BatchExecutor:
     def _split_into_groups(
         self, parts: Sequence[CombineRequest.Part], limit_bytes: int, context: Context
     ) -> Iterator[Awaitable[CombineResponse]]:
-        """Yield the work for a call: for all small writes together, for all small reads, and for each other request."""
+        """Yield one awaitable for each group of requests. It executes the group and returns its responses.
+
+        The small writes form one group, and the gets that can share a view form another. Every other request is a
+        group by itself. `limit_bytes` is the maximum response size per request.
+        """
         writes: dict[int, WriteRequest] = {}
         gets: dict[int, GetRequest] = {}
         record_count = 0
@@ -130,6 +139,7 @@ class BatchExecutor:
                     yield self._execute_group(
                         kind or "", {part_index: part}, self._execute_single_request, limit_bytes, context
                     )
+
         if writes:
             yield self._execute_group("write", writes, self._execute_writes, limit_bytes, context)
         if gets:
@@ -143,23 +153,32 @@ class BatchExecutor:
         limit_bytes: int,
         context: Context,
     ) -> CombineResponse:
-        """Execute requests of one kind. An error of `handler` is the answer to all requests that it has not answered.
+        """Run `handler` on a group of requests, record latency and metrics, and return the responses.
 
-        `kind` is `write`, `get` or `lookup`. It is empty for a part without a request.
+        Args:
+            kind: `write`, `get` or `lookup`, or an empty string for a part that contains no request.
+            requests: the requests by their index in the call.
+            handler: adds one part per request to the response. If it raises an error, each request that has no
+                response yet gets that error.
+            limit_bytes: the maximum response size per request.
+            context: the `Combine` call.
         """
         started_s = time.monotonic()
-        counts_latency = True
+        should_record_latency = True
         response = CombineResponse()
         try:
             await handler(requests, response, limit_bytes, context)
-        except Exception as error:  # noqa: BLE001  the others of the call must get their answers
-            counts_latency = isinstance(error, DeadlineExceeded)
-            for part_index in requests.keys() - {part.place for part in response.parts}:
+        except Exception as error:  # noqa: BLE001  the other requests in the call still need their responses
+            # Timeouts and cancellations are measured, but rejections are not: many fast ones would hide slow calls.
+            should_record_latency = isinstance(error, DeadlineExceeded)
+            answered_indexes = {part.place for part in response.parts}
+            for part_index in requests.keys() - answered_indexes:
                 _add_error_part(response, part_index, error)
         finally:
-            seconds = (now := time.monotonic()) - started_s
-            # Also if the caller gave up, but not for refusals: many fast ones would hide slow calls.
-            if counts_latency and (client_requests := _count_client_requests(kind, requests.values())):
+            now = time.monotonic()
+            seconds = now - started_s
+            client_requests = _count_client_requests(kind, requests.values()) if should_record_latency else 0
+            if client_requests:
                 latencies = self._latencies.writes if kind == "write" else self._latencies.reads
                 latencies.record_latency(seconds, now, client_requests)
             if kind:
@@ -169,7 +188,7 @@ class BatchExecutor:
     def _record_metrics(
         self, kind: str, response: CombineResponse, seconds: float, request_count: int, context: Context
     ) -> None:
-        """Count requests for the metrics, like calls of their own."""
+        """Count each request in the metrics as if it were a separate call."""
         counts = self._latencies.requests.get_method_counts(f"Records/{kind.capitalize()}")
         errors = [
             reasons.build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")
@@ -184,17 +203,22 @@ class BatchExecutor:
     async def _execute_writes(
         self, writes: dict[int, WriteRequest], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
-        """Propose small writes together."""
+        """Validate small writes, propose the valid ones as one log entry, and add all results to `response`.
+
+        The writes are independent, so an invalid or failed write gets an error without affecting the others.
+        """
         self._writes.admit_call(context)
         await self._reads.wait_for_session(max(request.session_id for request in writes.values()), context)
+
         encoded_writes: dict[int, bytes] = {}
         for part_index, request in writes.items():
             try:
                 encoded_writes[part_index] = self._writes.validate_and_encode(request)
-            except Exception as error:  # noqa: BLE001  as above
+            except Exception as error:  # noqa: BLE001  one bad write must not fail the others
                 _add_error_part(response, part_index, error)
         if not encoded_writes:
             return
+
         outcomes = await self._proposals.propose_writes(
             list(encoded_writes.values()),
             may_use_reserve=all(map(may_use_reserve, writes.values())),
@@ -212,12 +236,14 @@ class BatchExecutor:
     async def _execute_gets(
         self, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
-        """Read single records from one view. Those that take too long for the event loop are read like single calls."""
+        """Execute gets on one shared view. If that takes too long for the event loop, execute the rest separately."""
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=True) as view:
                 async with self._scheduler.run_inline(view, len(gets)):
                     _add_get_parts(view, gets, response, min(limit_bytes, BATCHED_RESPONSE_BYTES))
-        for part_index in list(gets)[len(response.parts) :]:
+
+        unanswered_indexes = list(gets)[len(response.parts) :]
+        for part_index in unanswered_indexes:
             parts = {part_index: CombineRequest.Part(get=gets[part_index])}
             try:
                 await self._execute_single_request(parts, response, limit_bytes, context)
@@ -227,7 +253,10 @@ class BatchExecutor:
     async def _execute_single_request(
         self, parts: dict[int, CombineRequest.Part], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
-        """Execute one request like a call of its own. A read gets at most BATCHED_RESPONSE_BYTES."""
+        """Execute the only request in `parts` as if it were a separate call, and add its result to `response`.
+
+        The result may not exceed `limit_bytes`. Reads are also limited to BATCHED_RESPONSE_BYTES.
+        """
         ((part_index, part),) = parts.items()
         response_part = Part(place=part_index)
         match part.WhichOneof("request"):
@@ -241,19 +270,21 @@ class BatchExecutor:
                 part.lookup.max_response_bytes = min(
                     get_max_response_bytes(part.lookup), limit_bytes, BATCHED_RESPONSE_BYTES
                 )
-                response_part.lookup.CopyFrom(lookup_response := await self._lookup(part.lookup, context))
+                lookup_response = await self._lookup(part.lookup, context)
+                response_part.lookup.CopyFrom(lookup_response)
                 if is_truncated_by_size(part.lookup, lookup_response.matches):
-                    # Alone, the same lookup finds more.
+                    # Batching must not change the result, and a separate call would return more records.
                     raise reasons.max_response_bytes_exceeded(limit=part.lookup.max_response_bytes)
             case _:
-                raise InvalidRequest(detail="a part of the call has no request")
+                raise InvalidRequest(detail="a part of the call contains no request")
+
         if response_part.ByteSize() > limit_bytes + _PART_BYTES:
             raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
         response.parts.append(response_part)
 
 
 def _is_small_write(request: WriteRequest) -> bool:
-    """Return whether a write can share a log entry. One that puts records back needs another right."""
+    """Return whether a write can share a log entry. Writes that need the `restore` right are handled separately."""
     return request.ByteSize() <= _SMALL_WRITE_BYTES and not needs_restore_right(request)
 
 
@@ -265,13 +296,13 @@ def _reads_current_state(request: GetRequest) -> bool:
 
 
 def _add_get_parts(view: StoreView, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int) -> None:
-    """Answer gets in their order, until the time of the view ends."""
+    """Execute gets in order and add their results to `response`. Stop early if the view reaches its time limit."""
     for part_index, request in gets.items():
         try:
             get_response = _read_records(view, request, limit_bytes)
         except Exception as error:
             if isinstance(error, QuiesceError) and error.scope is Scope.NODE:
-                # This node must not answer any of them.
+                # The problem is with this node rather than the request, so it affects the whole group.
                 raise
             if view.is_out_of_time():
                 return
@@ -293,9 +324,11 @@ def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> Get
 
 
 def _add_error_part(response: CombineResponse, part_index: int, exception: Exception) -> None:
-    """Add the error of one request to the answers."""
-    error = exception if isinstance(exception, QuiesceError) else QuiesceError(detail=repr(exception))
-    if error is not exception:
+    """Add the error of one request to `response`. Log the error if it is unexpected."""
+    if isinstance(exception, QuiesceError):
+        error = exception
+    else:
+        error = QuiesceError(detail=repr(exception))
         _log.error("unexpected error", exc_info=exception)
     response.parts.add(place=part_index).error.CopyFrom(
         Error(reason=error.reason, metadata=error.fields, retryable=error.retryable, message=error.message())
@@ -303,12 +336,12 @@ def _add_error_part(response: CombineResponse, part_index: int, exception: Excep
 
 
 def is_truncated_by_size(request: LookupRequest, matches: Iterable[LookupMatch]) -> bool:
-    """Return whether a lookup ended at the size limit, not at the requested number of records."""
+    """Return whether the size limit stopped a lookup before it reached the requested number of records."""
     return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
 
 
 def _count_client_requests(kind: str, requests: Iterable[Request]) -> int:
-    """Return how many of these requests of one kind come from clients. A part without a request is none."""
+    """Count the requests in a group that come from clients. Empty parts are not counted."""
     if not kind:
         return 0
     return sum(

@@ -1,7 +1,10 @@
-"""The gRPC service `Changes`, and the leader's task that keeps the change log within its limit.
+"""The `Changes` gRPC service, and the task with which the leader trims the change log.
 
-A watch has no queue: it reads the change log from its own position, as fast as its client receives. It holds no view
-between two reads. So neither a drain nor a state transfer ends it.
+The change log stores the committed changes on each replica. A watch streams them: a client watches one database, and
+the coordinator's archiver watches all databases for continuous backup.
+
+A watch has no queue. It reads the change log from its own position, as fast as its client receives the changes. It
+holds no view between two reads, so it survives both a drain and a state transfer.
 """
 # ruff: noqa: N802
 
@@ -58,26 +61,27 @@ from quiesce_node.store.change_log import ChangeLogView, build_change_log_status
 from quiesce_node.store.store import Store
 
 Result = TypeVar("Result")
-# A watch looks for new changes this often. So one message carries many small writes.
+# Watches poll for new changes, so that one message carries many small writes.
 _POLL_INTERVAL_S = 0.05
-# The archiver collects changes for seconds anyway, and each message takes processor time from the writes.
+# The archiver buffers changes for seconds anyway, and each message takes CPU time away from writes.
 _ARCHIVER_POLL_INTERVAL_S = 0.2
-# An idle watch confirms this often that its node still follows a leader, and then reports its progress.
+# How often an idle watch confirms that its node still has a leader, and reports its progress.
 _PROGRESS_INTERVAL_S = 1.0
 _CONSENSUS_TIMEOUT_S = 5.0
-# One read ends with the change that reaches this size.
+# A read of the change log stops after the change that reaches this size.
 _READ_BYTES = MEBIBYTE // 2
-# Only a few watches at a time may hold an answer above this size.
+# Only a few watches at a time may hold a larger response in memory.
 _LARGE_ANSWER_BYTES = MEBIBYTE
-# The tags and the length around a fragment.
+# The protobuf tags and length around a fragment.
 _FRAGMENT_OVERHEAD_BYTES = 8
 _MIN_RESPONSE_BYTES = 1 << 10
-# The leader looks at the change log this often. If no command has come meanwhile, it advances the time.
+# How often the leader checks whether to trim the change log. On an idle cluster, it also advances the log time.
 _MAINTENANCE_INTERVAL_S = 1.0
-# Each trim costs a compaction. So a trim waits until the oldest change is due for this long, and goes below the limit.
+# Each trim causes a compaction, so trims should be rare. A trim by age waits until the oldest change is this overdue.
 _TRIM_DELAY_MS = 300_000
+# For the same reason, a trim by size shrinks the change log to this fraction of its limit.
 _TRIM_TARGET_SHARE = 7 / 8
-# If writes are refused for this long, the change log gives up its space. Until then the archiver can catch up.
+# After a full disk has blocked writes for this long, the change log is shrunk. The delay lets the archiver catch up.
 _FULL_DISK_GRACE_S = 30.0
 _log = structlog.get_logger("changes")
 
@@ -86,8 +90,8 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     """Implements `Changes`, and the internal service `ChangeLog`.
 
     Args:
-        get_limit_bytes: returns the size that the change log may have on all nodes.
-        stall_s: a watch ends if its client reads nothing for this many seconds.
+        get_limit_bytes: returns the cluster-wide size limit of the change log.
+        stall_s: a watch is cancelled if its client reads nothing for this many seconds.
     """
 
     def __init__(
@@ -120,18 +124,19 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     async def WatchAll(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
         """Stream all changes. The limits of `Watch` do not apply, so that clients cannot delay the archive."""
         if request.database:
-            raise InvalidRequest(detail="WatchAll takes no database; use Watch")
+            raise InvalidRequest(detail="WatchAll does not accept a database; use Watch instead")
         await self._stream_changes(request, context)
 
     async def ConfirmChanges(
         self, request: change_log_pb2.ConfirmChangesRequest, context: Context
     ) -> change_log_pb2.ConfirmChangesResponse:
-        """Compare an answer of another replica with the change log of this one."""
+        """Check that this replica's change log matches the changes that another replica sent to the caller."""
         self._check_token(request.after)
         self._abstain_if_diverged()
         state = self._state.store.state
         time_ms = state.change_log.time_ms if state.change_log else 0
-        if state.position < ChangePosition.from_message(request.until) or time_ms < request.time_ms:
+        is_behind = state.position < ChangePosition.from_message(request.until) or time_ms < request.time_ms
+        if is_behind:
             await self._await_read_barrier(context)
         confirmed = await self._read_store(lambda: _has_same_changes(self._state.store, request))
         return change_log_pb2.ConfirmChangesResponse(confirmed=confirmed)
@@ -148,7 +153,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     async def GetDocumentsDigest(
         self, request: change_log_pb2.GetDocumentsDigestRequest, context: Context
     ) -> change_log_pb2.GetDocumentsDigestResponse:
-        """Return a digest of one class of the coordinators' documents."""
+        """Return a digest of the documents in one class of the `system` database, where coordinators keep state."""
         await self._await_read_barrier(context)
         bodies = _iter_document_bodies(self._state.store, request.class_name)
         digest = await self._read_store(lambda: compute_sequence_digest(bodies))
@@ -162,7 +167,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         return build_change_log_status(self._state.store.state.change_log)
 
     async def ReportArchived(self, request: change_log_pb2.ReportArchivedRequest, context: Context) -> ChangeLogStatus:
-        """Record up to which position the archives have the changes."""
+        """Record the position up to which changes are archived."""
         timeout_s = self._calls.admit_change(context, request)
         archived = self._check_token(request.archived)
         await self._proposals.propose(timeout_s=timeout_s, record_archived=archived.to_message())
@@ -174,12 +179,12 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         return self._state.store.state.replication
 
     async def ApplyChanges(self, request: change_log_pb2.ApplyChangesRequest, context: Context) -> Replication:
-        """Propose changes from the archive of the primary."""
+        """Apply changes from the primary's archive to this standby cluster."""
         timeout_s = self._calls.admit_change(context, request)
         return (await self._proposals.propose(timeout_s=timeout_s, apply_changes=request)).replication
 
     async def ChangeRole(self, request: change_log_pb2.ChangeRoleRequest, context: Context) -> Replication:
-        """Propose another role."""
+        """Change the replication role of the cluster."""
         timeout_s = self._calls.admit_change(context, request)
         return (await self._proposals.propose(timeout_s=timeout_s, change_role=request)).replication
 
@@ -195,52 +200,65 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             raise reasons.node_abstains(node_id=self._state.node_id)
 
     async def _read_store(self, read: Callable[[], Result]) -> Result:
-        """Run a read in a thread. Raises OutOfService if it finds damage."""
+        """Run `read` in a thread. Raise OutOfService if the store turns out to be damaged."""
         try:
             return await asyncio.wrap_future(await self._scheduler.submit(read))
         except (DamagedStore, DiskFailed) as error:
             raise self._calls.report_damage(error) from error
 
     def _check_token(self, token: changes_pb2.WatchToken) -> ChangePosition:
-        """Return the position of a token. A restored or salvaged cluster has other changes at the same positions."""
+        """Check that a token was issued by this cluster, and return its position.
+
+        A restored or salvaged cluster reuses the same positions for different changes.
+        """
         if token.cluster_id != self._calls.cluster_id:
             raise WrongCluster(actual=self._calls.cluster_id, expected=token.cluster_id)
         return ChangePosition.from_message(token.position)
 
     async def _stream_changes(self, request: WatchRequest, context: Context) -> None:
+        """Stream changes to the client until the call is cancelled or fails.
+
+        The stream starts after `request.after`, or by default at the current end of the log. While there are no
+        changes, it periodically sends a progress message with the current position.
+        """
         self._calls.check_cluster_id(context)
         if get_max_response_bytes(request) < _MIN_RESPONSE_BYTES:
             raise InvalidRequest(detail=f"`max_response_bytes` of a watch must be at least {_MIN_RESPONSE_BYTES}")
         after = self._check_token(request.after) if request.HasField("after") else None
         self._check_may_serve()
-        # After this, the node has every position that another node has sent.
+
+        # The token may come from another node. After the barrier, this node has reached that position too.
         await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         end = self._state.store.state.position
         if after is not None and after.log_index > end.log_index:
             raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
+
         position = after or end
+        # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
-        confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
-        send_at_s = 0.0
+        barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
+        progress_due_s = 0.0
         poll_interval_s = _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
         while True:
             self._check_not_replaced(request, position)
-            step = await self._send_next_answer(request, context, position, max_bytes, time.monotonic() >= send_at_s)
+            needs_progress = time.monotonic() >= progress_due_s
+            step = await self._send_next_answer(request, context, position, max_bytes, needs_progress)
             if step.has_answer:
-                send_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
+                progress_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
             if step.is_database_gone:
                 raise UnknownDatabase(database=request.database)
             position = step.position
             max_bytes = _READ_BYTES
+
             if step.is_at_end:
-                await self._wait_for_change(position, send_at_s, poll_interval_s)
-            if time.monotonic() >= confirm_at_s:
-                # Otherwise a node that is cut off would report for ever that nothing happens.
+                await self._wait_for_change(position, progress_due_s, poll_interval_s)
+            if time.monotonic() >= barrier_due_s:
+                # Without this check, a partitioned node would keep reporting that there are no changes.
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
-                confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
+                barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
 
     def _check_not_replaced(self, request: WatchRequest, position: ChangePosition) -> None:
-        """Raise ClusterReplaced once a watch has the last write of a replaced cluster. The archiver continues."""
+        """Raise ClusterReplaced once a watch has sent the last write of a replaced cluster. The archiver is exempt."""
         replication = self._state.store.state.replication
         if not (request.database and replication.successor_id):
             return
@@ -248,12 +266,12 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             raise ClusterReplaced(successor_id=replication.successor_id)
 
     def _check_may_serve(self) -> None:
-        """Raise OutOfService if this node stops, or has diverged."""
+        """Raise OutOfService if this node is stopping or has diverged."""
         if self._calls.gate.stopping or self._state.node_id in self._state.store.state.diverged.named_at:
             raise self._calls.build_not_serving_error()
 
     async def _wait_for_change(self, position: ChangePosition, deadline_s: float, poll_interval_s: float) -> None:
-        """Wait until there is something to read after a position, or until a monotonic time."""
+        """Wait until there is a change after `position`, or until the monotonic clock reaches `deadline_s`."""
         while True:
             await asyncio.sleep(poll_interval_s)
             self._check_may_serve()
@@ -264,19 +282,25 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     async def _send_next_answer(
         self, request: WatchRequest, context: Context, after: ChangePosition, max_bytes: int, needs_progress: bool
     ) -> _WatchStep:
-        """Send the next changes. If the watch gets none of them, send its progress only with `needs_progress`."""
+        """Read about `max_bytes` of changes after the position `after`, and send those that the watch may see.
+
+        If there are none, a response with only the new position is sent if `needs_progress` is set.
+        """
         self._check_may_serve()
         token = WatchToken(self._calls.cluster_id, after)
         answer, step = await self._read_store(lambda: _read_answer(self._state.store, request, token, max_bytes))
         if not (step.has_answer or needs_progress):
             return step
-        is_limited = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
-        slot = self._large_answers.try_acquire(PRINCIPAL.get()) if is_limited else None
-        if is_limited and slot is None:
-            # Wait without the answer in memory, and show the client that this node is alive.
+
+        needs_slot = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
+        slot = self._large_answers.try_acquire(PRINCIPAL.get()) if needs_slot else None
+        if needs_slot and slot is None:
+            # Too many large responses are in memory. Drop this one, so that the next step reads it again, and send
+            # the unchanged position as a heartbeat.
             answer = WatchResponse(token=token.to_message()).SerializeToString()
             step = _WatchStep(after)
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
+
         with slot or contextlib.nullcontext():
             for message in split_into_fragments(answer, get_max_response_bytes(request)):
                 await send_stream_message(context, message, self._stall_s)
@@ -284,37 +308,40 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
 
 
 class _WatchStep(NamedTuple):
-    """Where a watch is after one read."""
+    """The state of a watch after one read of the change log."""
 
     position: ChangePosition
-    # There is an answer for the client.
+    # Whether this step produced a response for the client.
     has_answer: bool = False
     is_at_end: bool = False
     is_database_gone: bool = False
 
 
 def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
-    """Return the next encoded WatchResponse. An empty `database` stands for all."""
+    """Return the next encoded WatchResponse and the new state of the watch. An empty `database` means all databases."""
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
     if database := request.database:
         values = list(_select_visible_changes(values, database))
     elif not request.with_secrets:
         values = list(map(remove_secret, values))
-    # Joined messages are one message. So the archiver's changes are not encoded again.
+
+    # Concatenating protobuf messages merges them, so the stored changes do not have to be encoded again.
     parts = [encode_protobuf_field(WatchResponse.CHANGES_FIELD_NUMBER, value) for value in values]
     token = WatchToken(after.cluster_id, position).to_message()
     parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())
     is_at_end = position >= log.position
     is_database_gone = is_at_end and bool(database) and database not in log.database_names
-    return b"".join(parts), _WatchStep(position, bool(values), is_at_end, is_database_gone)
+    step = _WatchStep(position, has_answer=bool(values), is_at_end=is_at_end, is_database_gone=is_database_gone)
+    return b"".join(parts), step
 
 
 def _has_same_changes(store: Store, request: change_log_pb2.ConfirmChangesRequest) -> bool:
+    """Return whether the local changes in the requested range match the request's digest and log time."""
     after = ChangePosition.from_message(request.after.position)
     until = ChangePosition.from_message(request.until)
     with store.open_change_log() as log:
-        # An intact sender has stopped at the same size. So if changes remain up to `until`, it has left some out.
+        # The sender used the same size limit. If this read does not reach `until`, the sender omitted changes.
         changes = log.read_changes(after, _READ_BYTES, until)
         next_key = log.find_key_after(changes.position)
     is_complete = after <= until <= log.position and (next_key is None or next_key.position > until)
@@ -332,16 +359,19 @@ def _iter_document_bodies(store: Store, class_name: str) -> Iterator[bytes]:
 
 
 def _select_visible_changes(values: list[bytes], database: str) -> Iterator[bytes]:
-    """Yield the encoded changes that a watch of a database gets."""
+    """Filter encoded changes down to those that a watch of `database` may see."""
     name = database.encode()
-    # The search is much faster than decoding the changes of other databases.
-    for change in (Change.FromString(value) for value in values if name in value):
+    for value in values:
+        # A substring search is much faster than decoding the changes of other databases.
+        if name not in value:
+            continue
+        change = Change.FromString(value)
         if not change.hidden and database in (change.database, change.schema.former_name):
             yield _remove_hidden_parts(change).SerializeToString()
 
 
 def _remove_hidden_parts(change: Change) -> Change:
-    """Remove what a reader of the database cannot see, or does not need."""
+    """Remove the fields that clients must not see or do not need. This modifies `change` in place."""
     del change.key_owners[:]
     for number in reversed(range(len(change.clusters))):
         if change.clusters[number].hidden:
@@ -356,7 +386,7 @@ def _remove_hidden_parts(change: Change) -> Change:
 
 
 def split_into_fragments(answer: bytes, limit_bytes: int) -> Iterator[bytes]:
-    """Yield an encoded WatchResponse as encoded messages of at most `limit_bytes`."""
+    """Split an encoded WatchResponse into encoded messages of at most `limit_bytes` each."""
     if len(answer) <= limit_bytes:
         yield answer
         return
@@ -370,31 +400,34 @@ def split_into_fragments(answer: bytes, limit_bytes: int) -> Iterator[bytes]:
 
 
 def plan_trim(log: ChangeLogView, limit_bytes: int) -> ChangePosition:
-    """Return the position through which to trim. If it is `complete_after`, nothing is due.
+    """Return the last position to delete from the change log, or `log.state.complete_after` to delete nothing.
 
-    Changes that are not archived are trimmed only if the change log would otherwise stay above its limit.
+    A change log that exceeds `limit_bytes` is trimmed to slightly below the limit. Otherwise, only changes older than
+    CHANGE_LOG_KEPT_S are deleted. Unarchived changes are deleted only if they alone exceed the limit.
     """
     state = log.state
     if state.size_bytes > limit_bytes:
         begin_offset = state.end_offset - int(limit_bytes * _TRIM_TARGET_SHARE)
         through = log.find_last_position(lambda key: key.offset < begin_offset)
-        unarchived = log.find_key_after(state.archived)
-        if unarchived is None or state.end_offset - unarchived.offset <= limit_bytes:
+        first_unarchived = log.find_key_after(state.archived)
+        can_keep_unarchived = first_unarchived is None or state.end_offset - first_unarchived.offset <= limit_bytes
+        if can_keep_unarchived:
             return log.find_last_position(lambda key: key.position <= min(through, state.archived))
         return through
-    due_ms = state.time_ms - CHANGE_LOG_KEPT_S * 1000
+
+    cutoff_ms = state.time_ms - CHANGE_LOG_KEPT_S * 1000
     oldest = log.find_key_after(state.complete_after)
-    if oldest is None or oldest.time_ms > due_ms - _TRIM_DELAY_MS:
+    if oldest is None or oldest.time_ms > cutoff_ms - _TRIM_DELAY_MS:
         return state.complete_after
-    return log.find_last_position(lambda key: key.position <= state.archived and key.time_ms <= due_ms)
+    return log.find_last_position(lambda key: key.position <= state.archived and key.time_ms <= cutoff_ms)
 
 
 class ChangeLogTrimmer:
-    """Trims the change log and advances its time, while this node leads. `run` must run as long as the node.
+    """Trims the change log and advances its time while this node is the leader. Keep `run` running on every node.
 
     Args:
-        limit_bytes: the size that the change log may have on this node.
-        refuses_writes: returns whether full disks keep this node from accepting writes.
+        limit_bytes: this node's size limit for the change log.
+        refuses_writes: returns whether this node is rejecting writes because of a full disk.
     """
 
     def __init__(
@@ -415,7 +448,7 @@ class ChangeLogTrimmer:
         self._last_time_ms = 0
 
     def get_limit_bytes(self) -> int:
-        """Return the lowest limit of all nodes that have reported one."""
+        """Return the lowest size limit among this node and the voters that reported one."""
         disks = self._consensus.peers.get_voter_disk_states().values()
         return min([self._limit_bytes, *(disk.change_log_limit for disk in disks if disk.change_log_limit)])
 
@@ -434,15 +467,24 @@ class ChangeLogTrimmer:
             except (DamagedStore, DiskFailed):
                 raise
             except QuiesceError as error:
-                _log.info("the change log was not maintained", error=str(error))
+                _log.info("change log maintenance failed", error=str(error))
 
     async def _maintain_change_log(self) -> None:
+        """Run one round of change log maintenance, if this node is the leader.
+
+        Propose deleting the oldest changes if a trim is due or the size limit has changed. Otherwise, if the log was
+        idle since the previous round, propose a command that only advances its clock.
+        """
         state = self._store.state.change_log
         if state is None or not self._consensus.is_leader:
             return
+
         limit_bytes = self.get_limit_bytes()
         if time.monotonic() - self._accepted_writes_at_s >= _FULL_DISK_GRACE_S:
+            # A full disk has blocked writes for a while, so shrink the log to free space.
             limit_bytes = min(limit_bytes, CHANGE_LOG_FULL_DISK_BYTES)
+
+        # Changes up to `complete_after` are already deleted. This round deletes them up to `through`.
         through = await asyncio.to_thread(self._plan_trim, limit_bytes)
         if through > state.complete_after or limit_bytes != state.limit_bytes:
             if through > max(state.archived, state.complete_after):
@@ -452,7 +494,7 @@ class ChangeLogTrimmer:
             await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, trim_changes=command)
             hit_failpoint("node.changes.trim.after")
         elif state.time_ms == self._last_time_ms:
-            # An archive can restore a time only if it knows that the log has passed it.
+            # A point in time becomes restorable only when the archive shows that the log has passed it.
             await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=AdvanceClock())
         self._last_time_ms = (self._store.state.change_log or state).time_ms
 

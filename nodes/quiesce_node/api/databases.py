@@ -1,4 +1,4 @@
-"""The gRPC service for databases."""
+"""The `Databases` gRPC service, and the internal `DatabaseRecovery` service with which a recovery finishes."""
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from quiesce_node.api.views import ReadScheduler, ViewProvider
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 
-# One user gets only one of them.
+# Threads that check the regular expressions in a schema change. A single user can occupy only one.
 _PATTERN_THREADS = 2
 
 
 class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_pb2_grpc.DatabaseRecoveryServicer):
-    """Reads and changes databases and their schema. Changes need the leader."""
+    """Reads and changes databases and their schemas. Only the leader accepts changes."""
 
     def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, scheduler: ReadScheduler) -> None:
         self._calls = calls
@@ -43,37 +43,45 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         self._pattern_checks = calls.create_pool("pattern_checks", _PATTERN_THREADS)
 
     async def Create(self, request: databases_pb2.CreateDatabaseRequest, context: Context) -> databases_pb2.Database:
-        """Propose a new database."""
+        """Create a database."""
         validate_database_name(request.name)
         if len(request.request_id) > REQUEST_ID_CHARACTERS:
             raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
         timeout_s = self._calls.admit_change(context, request)
-        # A repeated request returns the database as it is now, which may have a large definition.
+        # A retry returns the current state of the database, whose definition may have grown large in the meantime.
         created = (await self._proposals.propose(timeout_s=timeout_s, create_database=request)).database
         return strip_definition_if_too_large(created, get_max_response_bytes(request))
 
     async def Drop(
         self, request: databases_pb2.DropDatabaseRequest, context: Context
     ) -> databases_pb2.DropDatabaseResponse:
-        """Propose the removal of a database."""
+        """Drop a database."""
         validate_database_name(request.name)
         timeout_s = self._calls.admit_change(context, request)
         await self._proposals.propose(timeout_s=timeout_s, drop_database=request)
         return databases_pb2.DropDatabaseResponse()
 
     async def AlterSchema(self, request: databases_pb2.AlterSchemaRequest, context: Context) -> databases_pb2.Database:
-        """Propose changes of a schema. Either all of them take effect, or none. `IndexBuilder` fills large ones."""
+        """Apply schema changes atomically, and return the changed database.
+
+        Before proposing the command, the leader checks the cost of new regular expressions. It also decides whether
+        new indexes are so large that `IndexBuilder` must fill them in steps, and whether the changes only drop data,
+        in which case they are accepted even on a full disk.
+        """
         validate_alter_request(request)
         limit = get_max_response_bytes(request)
-        # Only this node needs the limit. It is no part of the command in the log.
+        # The limit only concerns this response, so keep it out of the Raft log.
         request.ClearField("max_response_bytes")
         timeout_s = self._calls.admit_change(context, request)
+
         if patterns := list_new_patterns(request.changes):
             self._proposals.check_accepts_writes()
             slot = await self._pattern_checks.wait_and_acquire(PRINCIPAL.get(), timeout_s)
             await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))
-        in_steps = frees_space = False
-        # This node may not know a new database yet. The state machine does.
+
+        in_steps = False
+        frees_space = False
+        # A stale view may not contain a new database yet, so let the state machine decide whether it exists.
         with (
             contextlib.suppress(UnknownDatabase),
             await self._reads.open_view(records_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
@@ -81,25 +89,25 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
             async with self._scheduler.run_inline(view):
                 in_steps = needs_stepwise_index_build(request, view)
                 frees_space = only_frees_space(request, view.get_schema(request.database))
+
         outcome = await self._proposals.propose(
             timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, builds_indexes_in_steps=in_steps
         )
         return strip_definition_if_too_large(outcome.database, limit)
 
     async def Publish(self, request: databases_pb2.PublishDatabaseRequest, context: Context) -> databases_pb2.Database:
-        """Propose that the import of a database is complete."""
+        """Mark the import of a database as complete, which makes the database visible."""
         validate_database_name(request.name)
         limit = get_max_response_bytes(request)
         request.ClearField("max_response_bytes")
         timeout_s = self._calls.admit_change(context, request)
-        return strip_definition_if_too_large(
-            (await self._proposals.propose(timeout_s=timeout_s, publish_database=request)).database, limit
-        )
+        outcome = await self._proposals.propose(timeout_s=timeout_s, publish_database=request)
+        return strip_definition_if_too_large(outcome.database, limit)
 
     async def SetKeyOwners(
         self, request: database_recovery_pb2.SetKeyOwnersRequest, context: Context
     ) -> database_recovery_pb2.SetKeyOwnersResponse:
-        """Propose the owners of keys in a database that is being recovered."""
+        """Set which records own the given index keys in a database that is being recovered."""
         if len(request.owners) > BATCH_OPERATIONS:
             raise BatchTooLarge(size=len(request.owners), unit="keys", limit=BATCH_OPERATIONS)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), set_key_owners=request)
@@ -108,7 +116,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
     async def PublishRecovered(
         self, request: database_recovery_pb2.PublishRecoveredRequest, context: Context
     ) -> database_recovery_pb2.PublishRecoveredResponse:
-        """Propose that the recovery of a database is complete."""
+        """Mark the recovery of a database as complete."""
         validate_used_ids(request.source)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), publish_recovered=request)
         return database_recovery_pb2.PublishRecoveredResponse()
@@ -116,16 +124,16 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
     async def List(
         self, request: databases_pb2.ListDatabasesRequest, context: Context
     ) -> databases_pb2.ListDatabasesResponse:
-        """List the databases of the caller."""
+        """List the databases that the caller may see."""
         async with self._calls.admit_read(context) as timeout_s:
-            # The list of all databases includes `system`, and the coordinator needs it in every role.
+            # The complete list includes `system`. The coordinator needs it even after the cluster was replaced.
             with await self._reads.open_view(
                 records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=not request.all
             ) as view:
                 async with self._scheduler.run_inline(view):
-                    listed = (
-                        view.list_databases() if request.all else filter(_is_listed_by_default, view.list_databases())
-                    )
+                    listed: Iterable[databases_pb2.Database] = view.list_databases()
+                    if not request.all:
+                        listed = filter(_is_listed_by_default, listed)
                     visible = filter_visible_databases(CALLER.get(), listed)
                 databases, token = paginate(request, visible, lambda database: database.name)
                 return databases_pb2.ListDatabasesResponse(databases=databases, next_page_token=token)
@@ -144,27 +152,29 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
 def filter_visible_databases(
     caller: Caller | None, databases: Iterable[databases_pb2.Database]
 ) -> list[databases_pb2.Database]:
-    """Return the databases that a caller may see. Those who only manage backups see no definitions."""
+    """Return the databases that a caller may see. The `monitor` right alone shows record counts, but no definitions."""
     if caller is None:
         return list(databases)
     visible = [database for database in databases if caller.can_use_database(database.name)]
     if RIGHT_READ in caller.rights:
         return visible
-    return [_strip_to_record_counts(database) for database in visible] if RIGHT_MONITOR in caller.rights else []
+    if RIGHT_MONITOR in caller.rights:
+        return [_strip_to_record_counts(database) for database in visible]
+    return []
 
 
 def _strip_to_record_counts(database: databases_pb2.Database) -> databases_pb2.Database:
-    """Return a database without its definition, but with the number of its records."""
-    stripped = strip_definition_if_too_large(database, 0)
+    """Return a database with its record counts but without its definition."""
+    stripped = strip_definition_if_too_large(database, limit_bytes=0)
     for cluster in database.clusters:
         stripped.clusters.add(id=cluster.id, records=cluster.records)
     return stripped
 
 
 def strip_definition_if_too_large(database: databases_pb2.Database, limit_bytes: int) -> databases_pb2.Database:
-    """Return a database, without its definition if it has more than `limit_bytes` bytes.
+    """Return the database, or a copy without the definition if it is larger than `limit_bytes`.
 
-    It is for responses that must not fail, because the request has already taken effect.
+    Use this for responses that must not fail because the request has already taken effect.
     """
     if database.ByteSize() <= limit_bytes:
         return database

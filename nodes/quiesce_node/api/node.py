@@ -1,4 +1,8 @@
-"""The gRPC services `Node`, `Checkpoints` and `NodeRestore` of a running node, and its status as metrics."""
+"""The administrative gRPC services of a running node (`Node`, `Checkpoints`, `NodeRestore`), and its status metrics.
+
+The coordinator drives a backup through these calls: `AcquireLease` drains a replica, `Checkpoint` fixes the log
+position, `TakeSnapshot` uploads the data, and `ComputeContentId` lets it compare the replicas.
+"""
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -77,7 +81,7 @@ class NodeService(
         return self.get_status()
 
     def get_status(self) -> node_pb2.NodeStatus:
-        """Return the node's status."""
+        """Collect the current status from all components of this node, without contacting other nodes."""
         status = self.consensus.get_status()
         with self.state.store.open_view() as view:
             lease = view.get_lease()
@@ -129,12 +133,12 @@ class NodeService(
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
-        """Return the members of the cluster. The leader adds the progress of each."""
+        """Return the cluster members. The leader also reports their replication progress."""
         self.calls.check_cluster_id(context)
         return self.members.build_member_list()
 
     async def WatchDrain(self, request: node_pb2.WatchDrainRequest, context: Context) -> node_pb2.MemberList:
-        """Return the members as soon as the drained node is not the one in the request, or after its wait."""
+        """Long poll: return the members once the drained node differs from the requested one, or after `wait_ms`."""
         self.calls.check_cluster_id(context)
         if self.calls.gate.stopping:
             raise self.calls.build_not_serving_error()
@@ -145,7 +149,7 @@ class NodeService(
     async def TransferLeadership(
         self, request: node_pb2.TransferLeadershipRequest, context: Context
     ) -> node_pb2.TransferLeadershipResponse:
-        """Hand leadership to a follower that is not drained."""
+        """Transfer leadership to a follower that is not drained."""
         self.calls.check_cluster_id(context)
         leader = await self.leadership.hand_over_to(request.to_node_id, get_remaining_timeout_s(context))
         return node_pb2.TransferLeadershipResponse(leader_id=leader)
@@ -156,7 +160,7 @@ class NodeService(
         return await self.members.add(request, timeout_s)
 
     async def ReplaceNode(self, request: node_pb2.ReplaceNodeRequest, context: Context) -> node_pb2.MemberList:
-        """Replace a dead node by a learner."""
+        """Replace a dead node with a learner."""
         timeout_s = self.calls.admit_change(context, request)
         return await self.members.replace_node(request, timeout_s)
 
@@ -178,11 +182,11 @@ class NodeService(
         return await self.members.change_address(request, timeout_s)
 
     async def HoldLevel(self, request: node_pb2.HoldLevelRequest, context: Context) -> node_pb2.ClusterLevel:
-        """Hold the level of the cluster, or let it rise again."""
+        """Pin the cluster level, or allow it to be raised again."""
         return await self.members.hold_level(request, self.calls.admit_change(context, request))
 
     async def AcquireLease(self, request: node_pb2.AcquireLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
-        """Grant the lease on a node. The node is drained only if the cluster can do without it."""
+        """Grant a lease on a node. The node is drained only if the cluster can spare it."""
         timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
         check_drainable(request.node_id, self.state.membership)
@@ -208,11 +212,11 @@ class NodeService(
     async def Checkpoint(
         self, request: checkpoints_pb2.CheckpointRequest, context: Context
     ) -> node_pb2.CheckpointPosition:
-        """Write a checkpoint command to the log, and return its log position with the calendar time."""
+        """Propose a checkpoint command, and return its log position together with the wall-clock time."""
         timeout_s = self.calls.admit_change(context, request)
         taken_ms = self.proposals.calendar_ms()
         applied = (await self.proposals.propose(timeout_s=timeout_s, checkpoint=request)).log_position
-        # The outcome is shared with the state machine, so it must not change.
+        # Modify a copy, because the outcome is shared with the state machine.
         position = node_pb2.CheckpointPosition()
         position.CopyFrom(applied)
         position.time_ms = taken_ms
@@ -230,14 +234,14 @@ class NodeService(
     async def TakeSnapshot(
         self, request: checkpoints_pb2.TakeSnapshotRequest, context: Context
     ) -> AsyncIterator[checkpoints_pb2.SnapshotProgress]:
-        """Run the snapshot worker on the checkpoint."""
+        """Upload this node's checkpoint as a snapshot in a worker process, and stream the progress."""
         self.calls.check_cluster_id(context)
-        # The leader may answer the checkpoint command before this node has applied it.
+        # The leader may acknowledge the checkpoint command before this node has applied it.
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         self.serving_control.refresh_lease()
         if self.identity.node_id in list_diverged_members(self.state.store.state):
             raise reasons.replica_diverged(
-                node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that"
+                node_id=self.identity.node_id, detail="this was detected by an earlier backup or scrub"
             )
         async with aclosing(self.workers.create_snapshot(request)) as reports:
             async for progress in reports:
@@ -254,12 +258,12 @@ class NodeService(
     async def ReleaseSpace(
         self, _request: node_pb2.ReleaseSpaceRequest, context: Context
     ) -> node_pb2.ReleaseSpaceResponse:
-        """End the views and remove the checkpoints that hold space."""
+        """Cancel the reads and remove the checkpoints that prevent disk space from being reclaimed."""
         self.calls.check_cluster_id(context)
         reads = self.compactor.find_holding_reads()
         checkpoints = self.compactor.find_holding_checkpoints()
         for read in reads:
-            read.cancel("an administrator has ended this read, because it held disk space")
+            read.cancel("an administrator cancelled this read because it held disk space")
         for holder in checkpoints.values():
             if holder.kind == node_pb2.SpaceHolder.KIND_BACKUP:
                 await self.workers.remove_checkpoint(int(holder.name))
@@ -272,12 +276,12 @@ class NodeService(
     ) -> AsyncIterator[checkpoints_pb2.ContentIdProgress]:
         """Return the digests or the content id of this node's checkpoint."""
         self.calls.check_cluster_id(context)
-        # The leader may answer the checkpoint command before this node has applied it.
+        # The leader may acknowledge the checkpoint command before this node has applied it.
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         damage = self.get_scrub_status().damage
         if damage and self.identity.node_id in list_diverged_members(self.state.store.state):
-            # Its records may equal those of the others, but it must not return to service with a damaged index.
-            raise DamagedStore(path=self.data.store, detail=f"the scrub has found that {damage}")
+            # The records may match the other replicas, but the node must not return to service with a damaged index.
+            raise DamagedStore(path=self.data.store, detail=f"the scrub found that {damage}")
         async with aclosing(self.workers.compute_content_id(request)) as reports:
             async for progress in reports:
                 yield progress
@@ -298,28 +302,31 @@ class NodeService(
         return self.latencies.build_latency_response(request.since, time.monotonic())
 
     async def GetRequestRate(self, request: node_pb2.GetRequestRateRequest, context: Context) -> node_pb2.RequestRate:
-        """Return how many requests of clients this node has served in each of the last seconds."""
+        """Return the number of client requests that this node served in each of the last `seconds` seconds."""
         self.calls.check_cluster_id(context)
         return self.latencies.build_request_rate(request.seconds, time.monotonic())
 
     async def PrepareRestore(
         self, _request: node_restore_pb2.PrepareRestoreRequest, _context: Context
     ) -> node_restore_pb2.PrepareRestoreResponse:
-        """Refuse, because this node has data."""
+        """Reject the call, because this node already has data."""
         raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 
     async def Restore(
         self, _request: node_pb2.RestoreNodeRequest, _context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
-        """Refuse, because this node has data."""
+        """Reject the call, because this node already has data."""
+        # The unreachable `yield` makes this streaming handler an async generator.
         for _ in ():
             yield node_pb2.RestoreProgress()
         raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 
     async def _wait_until_drainable(self, node_id: int, timeout_s: float, *, keep_serving: bool) -> None:
-        """Check that a node can get the lease.
+        """Wait until a lease on `node_id` can be granted safely.
 
-        A new leader must first hear from the other nodes, so the check is repeated for `timeout_s` seconds.
+        The cluster looks degraded to a newly elected leader until it has heard from the other nodes. ClusterDegraded
+        is therefore raised only after `timeout_s` seconds of retries. Other errors are raised immediately.
+        `keep_serving` asks for a lease that does not drain the node.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -347,14 +354,14 @@ class NodeService(
 
 
 def build_node_metrics(status: NodeStatus) -> list[Metric]:
-    """Return a node's status as metrics."""
+    """Convert a node's status to Prometheus gauges. The leader also reports gauges for each member."""
     disk = status.disk
     scrub = status.scrub
     is_drained = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
     metrics = [
         build_gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),
         build_unlabeled_gauge(
-            "node_serving", "1 if the node answers clients.", status.serving == SERVING_STATE_SERVING
+            "node_serving", "1 if the node is serving clients.", status.serving == SERVING_STATE_SERVING
         ),
         build_gauge(
             "node_state",
@@ -371,48 +378,45 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
         build_unlabeled_gauge("raft_has_leader", "1 if the node has a leader.", status.leader_id != 0),
         build_unlabeled_gauge("raft_term", "Current term.", status.term),
         build_unlabeled_gauge(
-            "raft_commit_index", "Last log entry that the node knows to be committed.", status.commit_index
+            "raft_commit_index", "Index of the last log entry known to be committed.", status.commit_index
         ),
-        build_unlabeled_gauge("raft_applied_index", "Last log entry that the node has applied.", status.applied_index),
-        build_unlabeled_gauge("raft_log_bytes", "Size of the Raft log on the disk.", status.log_bytes),
-        build_unlabeled_gauge(
-            "node_checkpoints", "Checkpoints that the node keeps for backups.", len(status.checkpoints)
-        ),
+        build_unlabeled_gauge("raft_applied_index", "Index of the last applied log entry.", status.applied_index),
+        build_unlabeled_gauge("raft_log_bytes", "Size of the Raft log on disk.", status.log_bytes),
+        build_unlabeled_gauge("node_checkpoints", "Number of checkpoints kept for backups.", len(status.checkpoints)),
         build_unlabeled_gauge(
             "state_transfer_write_limit_bytes",
-            "Bytes of writes that the leader accepts in a second, so that a state transfer ends. 0: no limit.",
+            "Write rate limit, in bytes per second, that lets a state transfer finish. 0 means unlimited.",
             min((transfer.write_limit for transfer in status.state_transfers if transfer.write_limit), default=0),
         ),
-        build_unlabeled_gauge("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
-        build_unlabeled_gauge("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),
-        build_unlabeled_gauge("disk_full", "1 if the node refuses writes because its disk is full.", disk.full),
-        build_unlabeled_gauge("disk_slow", "1 if the disk of the data directory is slow.", status.disk_latency.slow),
+        build_unlabeled_gauge("disk_free_bytes", "Free space on the data disk.", disk.free_bytes),
+        build_unlabeled_gauge("disk_reserve_bytes", "Free space kept in reserve on the data disk.", disk.reserve_bytes),
+        build_unlabeled_gauge("disk_full", "1 if the node rejects writes because its disk is full.", disk.full),
+        build_unlabeled_gauge("disk_slow", "1 if the data disk is slow.", status.disk_latency.slow),
         build_unlabeled_gauge(
             "raft_fsync_pending_seconds",
             "How long the current write to the Raft log has been running. It grows while the disk hangs.",
             status.disk_latency.pending_ms / 1000,
         ),
-        build_unlabeled_gauge(
-            "scrub_running", "1 if a pass of the scrub has begun and not ended.", scrub.started_ms > 0
-        ),
-        build_unlabeled_gauge("scrub_damaged", "1 if the last pass of the scrub found damage.", bool(scrub.damage)),
+        build_unlabeled_gauge("scrub_running", "1 if a scrub pass is in progress.", scrub.started_ms > 0),
+        build_unlabeled_gauge("scrub_damaged", "1 if the last scrub pass found damage.", bool(scrub.damage)),
         build_unlabeled_gauge(
             "scrub_last_success_timestamp_seconds",
-            "When the last pass ended that found no damage; 0: never.",
+            "Time when a scrub pass last finished without finding damage, or 0 if none has.",
             scrub.completed_ms / 1000,
         ),
         build_unlabeled_gauge(
-            "scrub_deadline_timestamp_seconds", "When the next pass must have ended.", scrub.deadline_ms / 1000
+            "scrub_deadline_timestamp_seconds", "Deadline for finishing the next scrub pass.", scrub.deadline_ms / 1000
         ),
     ]
-    # Only the leader knows these values.
+
+    # Only the leader tracks the other members.
     active_samples = [((str(member.node_id),), member.active) for member in status.members]
     lag_samples = [
         ((str(member.node_id),), max(0, status.commit_index - member.match_index)) for member in status.members
     ]
     if status.role == NODE_ROLE_LEADER:
         metrics += [
-            build_gauge("raft_member_answers", "1 if the member answers the leader.", active_samples, ["node"]),
+            build_gauge("raft_member_answers", "1 if the member responds to the leader.", active_samples, ["node"]),
             build_gauge(
                 "raft_member_lag_entries",
                 "Committed log entries that the member has not stored yet.",

@@ -1,7 +1,12 @@
-"""The gRPC service for records.
+"""The `Records` gRPC service: the entry point for reading and writing records.
 
-Large answers and scans are limited: only a few are built at the same time, and a scan advances no faster than its
-caller reads.
+A write arrives either as a `Write` call or as part of a `Combine` call, in which a client batches independent
+requests (`batching.py`). In both cases `writes.py` validates it, and `Proposer` proposes it to the Raft log. The
+handler waits on the event loop until the write has been applied, and then returns its outcome.
+
+A read gets a consistent view of the store from `views.py`. Small reads run directly on the event loop ("inline"), and
+larger ones in a thread. To bound memory use, only a few large responses are built at a time, and a scan advances no
+faster than its client reads.
 """
 
 # ruff: noqa: N802
@@ -18,7 +23,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, ReadTooLarge, is_error
-from quiesce.limits import LARGE_RESPONSES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
+from quiesce.limits import LARGE_RESPONSES, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.v1 import databases_pb2, records_pb2, records_pb2_grpc
 from quiesce.v1.changes_pb2 import WatchToken
 from quiesce_core.server.access import CALLER, Authorizer
@@ -44,24 +49,26 @@ from quiesce_node.store import StoreView
 from quiesce_node.store.engine import close_on_error
 from quiesce_node.store.view import PackedRecords
 
-# Callers that read their answers slowly must not block others until their deadlines.
+# How long a read waits for a large-response slot. Slow clients must not block other clients until their deadlines.
 SLOT_TIMEOUT_S = 2.0
 SCAN_RESPONSE_RECORDS = 2_000
 SCAN_RESPONSE_BYTES = 512 << 10
 Message = TypeVar("Message")
-# A point read takes about a microsecond, and a thread costs about fifty. So up to this many records are read on the
-# event loop, unless they are large, because the loop does nothing else in the meantime.
+# A point read takes about a microsecond, while switching to a thread costs about fifty. Small reads therefore run on
+# the event loop. They block the loop, so both their record count and their size are limited.
 _INLINE_READS = 256
 _INLINE_BYTES = 256 << 10
-# The tag and the length of a field in a message.
+# The protobuf tag and length of one field.
 _FIELD_BYTES = 6
+# The estimated encoded size of an index entry without its key.
+_INDEX_ENTRY_OVERHEAD_BYTES = 16
 _log = structlog.get_logger("records")
 Request = TypeVar("Request", records_pb2.GetRequest, records_pb2.LookupRequest, records_pb2.ReadRangesRequest)
 Response = TypeVar("Response")
 
 
 class RecordsService(records_pb2_grpc.RecordsServicer):
-    """Reads work on every node whose gate admits them; writes need the leader."""
+    """Implements `Records`. Any node whose serving gate is open accepts reads, but only the leader accepts writes."""
 
     def __init__(
         self,
@@ -99,14 +106,14 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             return await self.execute_get(request, context)
 
     async def Lookup(self, request: records_pb2.LookupRequest, context: Context) -> records_pb2.LookupResponse:
-        """Read records by the keys of an index."""
+        """Look up records by index key."""
         with await self._grouper.wait_for_group(request):
             return await self.execute_lookup(request, context)
 
     async def ReadRanges(
         self, request: records_pb2.ReadRangesRequest, context: Context
     ) -> records_pb2.ReadRangesResponse:
-        """Read one page of the entries in ranges of an index."""
+        """Read one page of index entries from the given key ranges."""
         validate_ranges_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < request.limit <= _INLINE_READS and len(request.ranges) <= _INLINE_READS
@@ -133,41 +140,40 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             )
 
     async def OpenView(self, request: records_pb2.OpenViewRequest, context: Context) -> None:  # type: ignore[override]
-        """Keep one state open, for several of the reads above."""
+        """Keep a view open, so that several reads can see the same state."""
         await self._views.keep_view_open(request, context)
 
     async def Combine(
         self, request: records_pb2.CombineRequest, context: Context
     ) -> AsyncIterator[records_pb2.CombineResponse]:
-        """Execute independent requests at the same time, and yield the answers as they come."""
+        """Execute independent requests concurrently, and stream their responses in order of completion."""
         with await self._grouper.wait_for_group(request):
             async for response in self._batch_executor.execute(request, context):
                 yield response
 
     async def Write(self, request: records_pb2.WriteRequest, context: Context) -> records_pb2.WriteResponse:
-        """Propose a batch of operations. `writes.admit_call` has already checked the call."""
+        """Execute a batch of operations. `writes.admit_call` checked the call before its request was parsed."""
         with await self._grouper.wait_for_group(request):
             return await self.writes.execute(request, context)
 
     async def OpenSession(
         self, request: records_pb2.OpenSessionRequest, context: Context
     ) -> records_pb2.OpenSessionResponse:
-        """Propose a new session."""
+        """Open a session, whose sequence numbers let a client retry writes safely."""
         timeout_s = self._calls.admit_change(context, request)
         caller = CALLER.get()
         owner = "" if caller is None else caller.name
-        return (
-            await self._proposals.propose(timeout_s=timeout_s, open_session=request, session_owner=owner)
-        ).open_session
+        outcome = await self._proposals.propose(timeout_s=timeout_s, open_session=request, session_owner=owner)
+        return outcome.open_session
 
     async def execute_get(self, request: records_pb2.GetRequest, context: Context) -> records_pb2.GetResponse:
-        """Execute a call of `Get`, or such a part of `Combine`."""
+        """Execute a get request, which is either a separate call or part of a `Combine` call."""
         validate_get_request(request)
         async with self._views.acquire_view(request, context) as view:
             return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
 
     async def execute_lookup(self, request: records_pb2.LookupRequest, context: Context) -> records_pb2.LookupResponse:
-        """Execute a call of `Lookup`, or such a part of `Combine`."""
+        """Execute a lookup request, which is either a separate call or part of a `Combine` call."""
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES
@@ -187,16 +193,18 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         *,
         inline: bool,
     ) -> Response:
-        """Read on the event loop if that is fast, otherwise in a thread.
+        """Return the result of `read(view, request, max_bytes)`, and close the view.
 
-        The work of the thread ends with the call. Close the view after the thread has finished.
+        With `inline`, the read is first tried on the event loop under tight size and time limits. If it exceeds them,
+        or without `inline`, it runs in a thread. A read whose response may be large must first acquire a slot, which
+        bounds the memory used for responses. Cancelling the call also cancels the read in the thread.
         """
         future: Future[Response] | None = None
         slot: Slot | None = None
         limit = _get_response_limit(request)
 
         def read_in_thread() -> Response:
-            view.limit_time(READ_PROCESSOR_S)
+            view.limit_time(READ_CPU_S)
             return read(view, request, limit)
 
         try:
@@ -207,8 +215,10 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
                     if not view.is_out_of_time():
                         return response
                 except ReadTooLarge:
-                    if limit <= _INLINE_BYTES and not view.is_out_of_time():
+                    thread_may_succeed = limit > _INLINE_BYTES or view.is_out_of_time()
+                    if not thread_may_succeed:
                         raise
+
             if limit > _INLINE_BYTES:
                 slot = await self._large_slots.wait_and_acquire(PRINCIPAL.get(), SLOT_TIMEOUT_S)
             future = await self._scheduler.submit(read_in_thread)
@@ -216,13 +226,14 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         except ReadTooLarge as error:
             if limit == READ_RESPONSE_BYTES or is_error(error, reasons.read_too_costly):
                 raise
+            # The client's own limit was exceeded, not the server's.
             raise reasons.max_response_bytes_exceeded(limit=limit) from None
         finally:
             if future is None:
                 view.close()
             else:
                 view.cancel()
-                # The callback also runs if the read was cancelled before it began.
+                # The thread may still be using the view. The callback also runs if the read never started.
                 future.add_done_callback(lambda _: view.close())
             if slot is not None:
                 _release_after_call_and_thread(slot, context, future)
@@ -241,6 +252,7 @@ def _look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes
         return records_pb2.LookupResponse(index=view.index)
     matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
     if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
+        # Only the lower limit for inline reads truncated the result, so make `_run_read` retry in a thread.
         raise ReadTooLarge(records=len(matches), limit=max_bytes)
     return records_pb2.LookupResponse(
         index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
@@ -258,11 +270,12 @@ def _read_ranges(
 
 
 def _has_other_definition(view: StoreView, request: records_pb2.LookupRequest | records_pb2.ReadRangesRequest) -> bool:
+    """Return whether the request expects a different database definition from the one in the view."""
     return bool(request.definition_digest) and request.definition_digest != view.get_schema(request.database).digest
 
 
 def _release_after_call_and_thread(slot: Slot, context: Context, thread: Future[Any] | None) -> None:
-    """Keep the slot of a large answer until the caller has read it. If the caller has gone, wait for the thread."""
+    """Release a large-response slot when the call completes or, if the client left early, when the thread finishes."""
     if thread is None or thread.done():
         context.add_done_callback(cast("Any", slot.release))
     else:
@@ -271,15 +284,15 @@ def _release_after_call_and_thread(slot: Slot, context: Context, thread: Future[
 
 
 def validate_scan_request(request: records_pb2.ScanRequest) -> None:
-    """Check the request for a scan.
+    """Validate a scan request.
 
     Raises:
-        InvalidRequest: it names no database or no target, or a record id is out of range.
+        InvalidRequest: the database or the target is missing, or a record id is out of range.
     """
     validate_database_name(request.database)
     target = request.WhichOneof("target")
     if target is None or (target == "whole_database" and not request.whole_database):
-        raise InvalidRequest(detail="it must select a record cluster, a class or the whole database")
+        raise InvalidRequest(detail="a scan must select a record cluster, a class or the whole database")
     validate_rid("target", request.cluster, 0)
     validate_rid("after", request.after.cluster, request.after.position)
 
@@ -287,12 +300,12 @@ def validate_scan_request(request: records_pb2.ScanRequest) -> None:
 def select_clusters_to_scan(
     view: StoreView, request: records_pb2.ScanRequest, database: databases_pb2.Database
 ) -> list[int]:
-    """Return the ids of the record clusters to scan, ascending. Those of a class include its subclasses.
+    """Return the ids of the record clusters to scan, in ascending order. A class scan includes subclasses.
 
     Raises:
         UnknownClass: the class does not exist.
     """
-    # The seek of each empty record cluster would step over the same tombstones of the later ones.
+    # Skip empty record clusters, because each seek into one would step over the same tombstones that follow it.
     filled_clusters = {cluster.id for cluster in database.clusters if cluster.records}
     match request.WhichOneof("target"):
         case "cluster":
@@ -309,7 +322,11 @@ def generate_scan_responses(
     database: databases_pb2.Database,
     watch_token: WatchToken | None = None,
 ) -> Generator[bytes]:
-    """Yield the answers to a scan as encoded ScanResponse messages. There is at least one, even without records.
+    """Yield the records of a scan as encoded ScanResponse messages.
+
+    The first message also carries the database definition and `watch_token`, and is sent even if there are no
+    records. Concatenating protobuf messages merges them, so each message is simply a header followed by batches of
+    already encoded records.
 
     Raises:
         MaxResponseBytesExceeded: a record does not fit into the largest message that the caller accepts.
@@ -319,35 +336,38 @@ def generate_scan_responses(
     opening = records_pb2.ScanResponse(index=view.index, watch_token=watch_token)
     opening.database.CopyFrom(strip_definition_if_too_large(database, limit - opening.ByteSize() - _FIELD_BYTES))
     parts = [opening.SerializeToString()]
-    first = True
-    count = 0
-    size = len(parts[0])
-    if size > limit:
+    is_first_message = True
+    record_count = 0
+    size_bytes = len(parts[0])
+    if size_bytes > limit:
         raise reasons.max_response_bytes_exceeded(limit=limit)
-    for records, encoded in _split_oversized_batches(
-        _scan_packed_records(view, request, database), limit - len(header)
-    ):
-        if size + len(encoded) > limit:
+
+    batches = _scan_packed_records(view, request, database)
+    for batch_record_count, encoded in _split_oversized_batches(batches, limit - len(header)):
+        # The client's limit is strict, so flush before exceeding it.
+        if size_bytes + len(encoded) > limit:
             yield b"".join(parts)
             parts = [header]
-            first = False
-            count = 0
-            size = len(header)
+            is_first_message = False
+            record_count = 0
+            size_bytes = len(header)
+
         parts.append(encoded)
-        count = count + records
-        size = size + len(encoded)
-        if count >= SCAN_RESPONSE_RECORDS or size >= SCAN_RESPONSE_BYTES:
+        record_count += batch_record_count
+        size_bytes += len(encoded)
+        if record_count >= SCAN_RESPONSE_RECORDS or size_bytes >= SCAN_RESPONSE_BYTES:
             yield b"".join(parts)
             parts = [header]
-            first = False
-            count = 0
-            size = len(header)
-    if count or first:
+            is_first_message = False
+            record_count = 0
+            size_bytes = len(header)
+
+    if record_count or is_first_message:
         yield b"".join(parts)
 
 
 def _split_oversized_batches(batches: Iterable[PackedRecords], limit_bytes: int) -> Iterator[PackedRecords]:
-    """Yield the same records, but one by one where several of them take more than `limit_bytes` bytes."""
+    """Yield the batches, splitting any batch larger than `limit_bytes` into single records."""
     for batch in batches:
         if len(batch.wire) <= limit_bytes:
             yield batch
@@ -362,6 +382,7 @@ def _split_oversized_batches(batches: Iterable[PackedRecords], limit_bytes: int)
 def _scan_packed_records(
     view: StoreView, request: records_pb2.ScanRequest, database: databases_pb2.Database
 ) -> Iterator[PackedRecords]:
+    """Yield batches of encoded records in record id order, honouring the request's `after` and `limit`."""
     after = request.after if request.HasField("after") else None
     records_left = request.limit or None
     for cluster in select_clusters_to_scan(view, request, database):
@@ -379,13 +400,13 @@ def _scan_packed_records(
 def generate_index_scan_responses(
     view: StoreView, request: records_pb2.ScanIndexRequest
 ) -> Generator[records_pb2.ScanIndexResponse]:
-    """Yield the answers to a scan of an index. There is at least one."""
+    """Yield the responses of an index scan. Even an empty index produces one response."""
     index = view.index
     message = records_pb2.ScanIndexResponse(index=index)
     size = 0
     for entry in chain.from_iterable(view.scan_index(request.database, request.index_name)):
         message.entries.append(entry)
-        size += len(entry.key) + 16
+        size += len(entry.key) + _INDEX_ENTRY_OVERHEAD_BYTES
         if size >= SCAN_RESPONSE_BYTES:
             yield message
             message = records_pb2.ScanIndexResponse(index=index)
@@ -396,9 +417,9 @@ def generate_index_scan_responses(
 async def stream_messages(
     context: Context, view: StoreView, messages: Generator[Message], scheduler: ReadScheduler, stall_s: float
 ) -> None:
-    """Send the messages. A thread prepares the next message while one is sent.
+    """Stream `messages` to the client. While one message is being sent, a thread prepares the next.
 
-    The messages and the view are closed at the end, after the thread has finished with them.
+    The generator and the view are always closed, but only after the thread has finished using them.
 
     Raises:
         ScanStalled: the caller read no message for `stall_s` seconds.
@@ -406,7 +427,7 @@ async def stream_messages(
     pending: Future[Message | None] | None = None
 
     def close_scan(_: object) -> None:
-        # An open scan keeps an iterator of the view, which the next scan of a shared view needs.
+        # An unfinished generator holds the view's iterator, which the next scan of a shared view needs.
         messages.close()
         view.close()
 

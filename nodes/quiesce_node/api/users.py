@@ -1,7 +1,8 @@
-"""The gRPC service `Users`.
+"""The `Users` gRPC service, and token authentication.
 
-Users are replicated state, so every node checks tokens in memory. Passwords are hashed with Argon2id, which takes a
-third of a second on purpose. So a password is only checked at log-in.
+Passwords are hashed with Argon2id, which deliberately takes about a third of a second. A client therefore logs in
+once with its password, and authenticates later calls with a token. Accounts are replicated state, so every node can
+check tokens in memory.
 """
 # ruff: noqa: N802
 
@@ -44,59 +45,63 @@ from quiesce_node.state import ReplicatedState
 Result = TypeVar("Result")
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
-# The names that Quiesce gives to certificates. Audit log, history and sessions identify a caller only by its name.
+# The names in Quiesce's own certificates are reserved, because the audit log, the history and sessions identify
+# callers by name alone.
 _DAEMON_NAME_PATTERN = re.compile(r"(node|coordinator)(-\d+)?|daemon|first-admin", re.IGNORECASE)
 _PASSWORD_CHARACTERS = range(8, 1_001)
 _DESCRIPTION_CHARACTERS = 200
-# Callers see only this beginning of the hash of a token, as its id.
+# The public id of a token is a prefix of its hash, with this length.
 _TOKEN_ID_CHARACTERS = 16
-# How long the token of a log-in is valid.
+# The lifetime of a token issued at login.
 LOG_IN_TTL_MS = 7 * 24 * 3_600_000
 _MAX_CHANGE_ATTEMPTS = 5
-# The parameters that RFC 9106 recommends for little memory: 64 MiB and three passes.
+# RFC 9106 recommends 64 MiB and three passes for memory-constrained environments.
 _MEMORY_KIB = 64 << 10
 _PASSES = 3
-# Seconds for which a log-in waits until its password is hashed.
+# How long a login waits for a free hashing slot.
 _HASH_WAIT_S = 10.0
-# If this node does not know a token, it may be new, and the node asks the leader.
+# An unknown token may have just been created, so the node spends up to this long catching up with the leader.
 _TOKEN_REFRESH_TIMEOUT_S = 2.0
-# A node that is cut off misses revocations. So it trusts its tokens for this long after a majority has confirmed them.
+# A partitioned node misses revocations, so it trusts its tokens only for this long after its last read barrier.
 TOKEN_TRUST_S = 10.0
 _TOKEN_CONFIRM_INTERVAL_S = 2.0
 
 
 class UserTokens:
-    """Finds the user of a token, for the guard of the server. Users are replicated state, so this is fast."""
+    """Resolves tokens to users for the server's `Authorizer`, using an in-memory index of the replicated accounts."""
 
     def __init__(self, reads: ViewProvider, state: ReplicatedState) -> None:
         self._reads = reads
         self._state = state
-        # The accounts from which `_tokens` was made: the caller behind each token, and when the token expires.
+        # The accounts from which `_tokens` was built.
         self._cached_accounts: Mapping[str, Account] = {}
+        # Maps a token hash to its caller and its expiry time in milliseconds (0 if it never expires).
         self._tokens: dict[str, tuple[Caller, int]] = {}
-        # This node has applied all changes from before this time of the monotonic clock.
+        # This node has applied all changes that were acknowledged before this monotonic time.
         self._confirmed_at_s = -math.inf
 
     async def confirm_periodically(self) -> None:
-        """Keep the tokens confirmed, so that no call must wait for that. Runs until cancelled."""
+        """Confirm regularly that this node is up to date, so that calls need not wait for it. Run until cancelled."""
         while True:
             await asyncio.sleep(_TOKEN_CONFIRM_INTERVAL_S)
             with suppress(QuiesceError):
                 await self._catch_up(TOKEN_TRUST_S)
 
     async def authenticate(self, token: str, confirmed: bool) -> Caller:
-        """Return the user of a token. `confirmed`: this node was up to date at most TOKEN_TRUST_S seconds ago.
+        """Return the user that a token belongs to.
+
+        With `confirmed`, the result reflects every revocation that is older than TOKEN_TRUST_S seconds.
 
         Raises:
             NotAuthenticated: the token is unknown or has expired, or its user is locked.
-            NoLeader: this node does not know the token or must confirm it, and cannot ask the leader.
+            NoLeader: the token is unknown here or must be confirmed, and the leader is unreachable.
         """
         caller = self.find_cached_caller(token, confirmed)
         if caller is None:
             try:
                 await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
             except QuiesceError:
-                # Another node may know the token.
+                # Do not reject the token, because another node may accept it.
                 raise NoLeader from None
             caller = self._look_up_token(token)
         if caller is None:
@@ -104,33 +109,42 @@ class UserTokens:
         return caller
 
     def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
-        """Return the user of a token, or None if this node must ask the leader first."""
+        """Return the user that a token belongs to, or None if this node must first catch up with the leader."""
         is_outdated = confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S
         return None if is_outdated else self._look_up_token(token)
 
     async def _catch_up(self, timeout_s: float) -> None:
         """Wait until this node has applied all changes that were acknowledged before this call."""
         started_s = time.monotonic()
-        (await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
+        view = await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)
+        view.close()
         self._confirmed_at_s = max(self._confirmed_at_s, started_s)
 
     def _look_up_token(self, token: str) -> Caller | None:
         accounts = self._state.store.state.accounts
         if accounts is not self._cached_accounts:
             self._cached_accounts = accounts
-            self._tokens = {
-                info.id: (caller, info.expires_ms)
-                for account in accounts.values()
-                if not account.user.locked
-                for caller in [Caller.from_user(account.user)]
-                for info in account.user.tokens
-            }
+            self._tokens = _index_tokens(accounts)
         caller, expires_ms = self._tokens.get(hash_token(token), (None, 0))
-        return None if expires_ms and expires_ms <= clock_ms() else caller
+        if expires_ms and expires_ms <= clock_ms():
+            return None
+        return caller
+
+
+def _index_tokens(accounts: Mapping[str, Account]) -> dict[str, tuple[Caller, int]]:
+    """Map each token hash to its caller and expiry time, skipping locked users."""
+    tokens = {}
+    for account in accounts.values():
+        if account.user.locked:
+            continue
+        caller = Caller.from_user(account.user)
+        for info in account.user.tokens:
+            tokens[info.id] = (caller, info.expires_ms)
+    return tokens
 
 
 class UsersService(users_pb2_grpc.UsersServicer):
-    """Implements `Users` of users.proto."""
+    """Implements the `Users` service in users.proto."""
 
     def __init__(self, calls: ClientCalls, tokens: UserTokens, proposals: Proposer, state: ReplicatedState) -> None:
         self._calls = calls
@@ -143,13 +157,16 @@ class UsersService(users_pb2_grpc.UsersServicer):
     async def LogIn(self, request: users_pb2.LogInRequest, context: Context) -> Token:
         """Exchange a password for a token."""
         self._calls.check_cluster_id(context)
-        # Only the leader has the latest passwords. Refuse the call before the expensive part.
+        # Only the leader is sure to have the latest passwords. Check this before the expensive hashing.
         self._proposals.check_accepts_writes()
         source = LogInSource(request.name, get_peer_host(context), get_forwarded_host(context))
         with self._log_in_delays.track_attempt(source):
             account = self._state.store.state.accounts.get(request.name)
-            # A user that does not exist must take the same time.
-            password_hash = (account.password_hash if account is not None else "") or _generate_dummy_password_hash()
+            if account is not None and account.password_hash:
+                password_hash = account.password_hash
+            else:
+                # Hash the password anyway, so that the response time does not reveal whether the user exists.
+                password_hash = _generate_dummy_password_hash()
             matches = await self._hasher.verify(
                 request.password, password_hash, Principal.from_address(source.host), context
             )
@@ -158,11 +175,11 @@ class UsersService(users_pb2_grpc.UsersServicer):
         return await self._add_token(context, request.name, "log-in", LOG_IN_TTL_MS, verified_account=account)
 
     async def WhoAmI(self, request: users_pb2.WhoAmIRequest, context: Context) -> User:
-        """Return the user of a token."""
+        """Return the calling user. A coordinator may pass a token to look up that token's user instead."""
         self._calls.check_cluster_id(context)
         caller = CALLER.get()
         if caller is None:
-            raise NotAuthenticated(detail="this cluster has no certificates, and so no users")
+            raise NotAuthenticated(detail="user accounts are disabled because this cluster has no certificates")
         if request.token:
             caller.require_right(RIGHT_COORDINATE)
             caller = await self._tokens.authenticate(request.token, request.confirmed)
@@ -173,10 +190,11 @@ class UsersService(users_pb2_grpc.UsersServicer):
         """Create a user."""
         if _USER_NAME_PATTERN.fullmatch(request.name) is None:
             raise InvalidRequest(
-                detail=f"`{request.name}` is not a user name of 1 to 100 letters, digits and the characters . _ - @"
+                detail=f"`{request.name}` is not a valid user name. Use 1 to 100 letters, digits or the characters "
+                "`._-@`, starting with a letter or digit"
             )
         if _DAEMON_NAME_PATTERN.fullmatch(request.name):
-            raise InvalidRequest(detail=f"the name `{request.name}` is reserved for daemons. Choose another one")
+            raise InvalidRequest(detail=f"the name `{request.name}` is reserved for daemons. Choose a different name")
         user = User(name=request.name, roles=request.roles, databases=request.databases, created_ms=clock_ms())
         _validate_user(user)
         password_hash = await self._hasher.validate_and_hash(request.password, context) if request.password else ""
@@ -189,10 +207,10 @@ class UsersService(users_pb2_grpc.UsersServicer):
         return await self._change_account(context, request.name, create_account)
 
     async def Update(self, request: users_pb2.UpdateUserRequest, context: Context) -> User:
-        """Change roles, databases or the lock of a user."""
+        """Change a user's roles or databases, or lock or unlock the user."""
         fields = set(request.fields.paths)
         if not fields or not fields <= {"roles", "databases", "locked"}:
-            raise InvalidRequest(detail="`fields` must name `roles`, `databases` or `locked`")
+            raise InvalidRequest(detail="`fields` must list one or more of `roles`, `databases` and `locked`")
         _validate_user(request.user)
 
         def update_account(account: Account | None) -> Account:
@@ -203,19 +221,24 @@ class UsersService(users_pb2_grpc.UsersServicer):
         return await self._change_account(context, request.name, update_account)
 
     async def SetPassword(self, request: users_pb2.SetPasswordRequest, context: Context) -> User:
-        """Change a password, and end all tokens of the user."""
+        """Change a user's password, and revoke all their tokens.
+
+        Users who change their own password must provide the old one. Setting a first password, or another user's
+        password, requires the `users` right.
+        """
         caller = CALLER.get()
         verified_account = None
         if caller is not None and caller.name == request.name:
             verified_account = self._state.store.state.accounts.get(request.name)
             if verified_account is None or not verified_account.password_hash:
-                # Otherwise, a token that has leaked could be exchanged for a password.
+                # Otherwise, anyone with a leaked token could set a password for the account.
                 caller.require_right(RIGHT_USERS)
             else:
                 with self._log_in_delays.track_attempt(LogInSource(request.name, "")):
-                    if not await self._hasher.verify(
+                    matches = await self._hasher.verify(
                         request.old_password, verified_account.password_hash, caller.principal, context
-                    ):
+                    )
+                    if not matches:
                         raise reasons.log_in_failed(user=request.name)
         elif caller is not None:
             caller.require_right(RIGHT_USERS)
@@ -247,21 +270,25 @@ class UsersService(users_pb2_grpc.UsersServicer):
         return users_pb2.ListUsersResponse(users=users, next_page_token=token)
 
     async def CreateToken(self, request: users_pb2.CreateTokenRequest, context: Context) -> Token:
-        """Create a token for a program."""
+        """Create a token for an application."""
         if len(request.description) > _DESCRIPTION_CHARACTERS:
-            raise InvalidRequest(detail=f"the description has more than {_DESCRIPTION_CHARACTERS} characters")
+            raise InvalidRequest(detail=f"the description is longer than {_DESCRIPTION_CHARACTERS} characters")
         return await self._add_token(context, request.user, request.description, request.ttl_ms, verified_account=None)
 
     async def RevokeTokens(
         self, request: users_pb2.RevokeTokensRequest, context: Context
     ) -> users_pb2.RevokeTokensResponse:
-        """End tokens."""
+        """Revoke the token whose id starts with `request.id`, or all of the user's tokens if the id is empty.
+
+        Without `request.user`, this logs out: it revokes the token that authenticated the call. Revoking another
+        user's tokens requires the `users` right.
+        """
         caller = CALLER.get()
         name = request.user
         revoked_id = request.id
         if not name:
             if caller is None:
-                raise InvalidRequest(detail="the call has no token that could end")
+                raise InvalidRequest(detail="the call has no token to revoke")
             presented = dict(context.invocation_metadata() or ())[AUTHORIZATION]
             name = caller.name
             revoked_id = hash_token(str(presented).removeprefix(BEARER))
@@ -271,7 +298,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
         def remove_tokens(account: Account | None) -> Account:
             changed = _require_account(account, name)
             remaining_tokens = [info for info in changed.user.tokens if not info.id.startswith(revoked_id)]
-            if revoked_id and len(changed.user.tokens) - len(remaining_tokens) != 1:
+            revoked_count = len(changed.user.tokens) - len(remaining_tokens)
+            if revoked_id and revoked_count != 1:
                 raise reasons.unknown_token(user=name, token=revoked_id[:8])
             del changed.user.tokens[:]
             changed.user.tokens.extend(remaining_tokens)
@@ -283,6 +311,11 @@ class UsersService(users_pb2_grpc.UsersServicer):
     async def _add_token(
         self, context: Context, name: str, description: str, ttl_ms: int, *, verified_account: Account | None
     ) -> Token:
+        """Create a random token for user `name`, store its hash, and return it. With `ttl_ms` 0, it never expires.
+
+        Expired tokens are removed. If the user is still at the token limit, the token that expires next is evicted.
+        For a login, `verified_account` is the account as it was when its password was verified.
+        """
         token = secrets.token_urlsafe(32)
         now_ms = clock_ms()
         info = TokenInfo(
@@ -297,15 +330,14 @@ class UsersService(users_pb2_grpc.UsersServicer):
             _check_password_unchanged(changed, verified_account)
             valid_tokens = [token_info for token_info in changed.user.tokens if not 0 < token_info.expires_ms <= now_ms]
             if len(valid_tokens) >= TOKENS:
-                # Log-ins end first, because programs could not get a new token by themselves.
-                oldest = min(
-                    (token_info for token_info in valid_tokens if token_info.expires_ms),
-                    key=lambda token_info: token_info.expires_ms,
-                    default=None,
-                )
-                if oldest is None:
-                    raise InvalidRequest(detail=f"user `{name}` has {TOKENS} tokens that never expire. Revoke some")
-                valid_tokens.remove(oldest)
+                # Never evict a permanent token: a person can log in again, but an application cannot.
+                expiring_tokens = [token_info for token_info in valid_tokens if token_info.expires_ms]
+                if not expiring_tokens:
+                    raise InvalidRequest(
+                        detail=f"user `{name}` has reached the limit of {TOKENS} tokens that never expire. "
+                        "Revoke some of them first"
+                    )
+                valid_tokens.remove(min(expiring_tokens, key=lambda token_info: token_info.expires_ms))
             del changed.user.tokens[:]
             changed.user.tokens.extend([*valid_tokens, info])
             return changed
@@ -317,7 +349,11 @@ class UsersService(users_pb2_grpc.UsersServicer):
     async def _change_account(
         self, context: Context, name: str, change: Callable[[Account | None], Account], *, delete: bool = False
     ) -> User:
-        """Replace an account by what `change` makes of a copy. Repeat this if another request was faster."""
+        """Create, update or delete an account with compare-and-swap, retrying after a concurrent modification.
+
+        `change` receives a copy of the account, or None if it does not exist, and returns the new account. The caller
+        must be allowed to manage the user both before and after the change. Return the user without token hashes.
+        """
         self._calls.check_cluster_id(context)
         for attempt in range(_MAX_CHANGE_ATTEMPTS):
             self._proposals.check_accepts_writes()
@@ -329,6 +365,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 copy.CopyFrom(current_account)
             changed = change(copy)
             _check_caller_may_manage(changed.user)
+
             command = ChangeAccount(
                 account=changed, delete=delete, expected_version=current_account.version if current_account else 0
             )
@@ -343,7 +380,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
 
 def _hide_token_hashes(stored_user: User) -> User:
-    """Return a user for an answer. In the replicated state, the id of a token is its whole hash."""
+    """Return a copy of a user for a response, with each token hash shortened to its public id."""
     user = User()
     user.CopyFrom(stored_user)
     for info in user.tokens:
@@ -358,58 +395,68 @@ def _require_account(account: Account | None, name: str) -> Account:
 
 
 def _may_manage(user: User) -> bool:
-    """Return False if the caller is limited to databases, and lacks a database or a right of the user."""
+    """Return whether the caller may manage `user`.
+
+    A caller who is restricted to certain databases may only manage users with a subset of its databases and rights.
+    """
     caller = CALLER.get()
     if caller is None or not caller.databases:
         return True
     managed = Caller.from_user(user)
-    # An empty set stands for all databases.
+    # An empty set means all databases.
     return bool(managed.databases) and managed.databases <= caller.databases and managed.rights <= caller.rights
 
 
 def _check_caller_may_manage(user: User) -> None:
     if (caller := CALLER.get()) is not None and not _may_manage(user):
-        raise NotAllowed(user=caller.name, right=f"to manage `{user.name}` with more databases or rights than its own")
+        raise NotAllowed(user=caller.name, right=f"to manage `{user.name}`, whose databases or rights exceed their own")
 
 
 def _check_password_unchanged(account: Account, verified_account: Account | None) -> None:
-    """Refuse a password that was right when the call began, but has been changed since. None: there was no password.
+    """Fail if the password was changed, or the user was locked, after this call verified the password.
 
-    Otherwise an intruder who knows the old password could get a token just after the change, which ends all tokens.
+    Changing a password revokes all tokens. Without this check, an attacker who knows the old password could still get
+    a token just after the change. `verified_account` is None if the call did not involve a password.
     """
-    if verified_account is not None and (
-        account.user.locked or account.password_hash != verified_account.password_hash
-    ):
+    if verified_account is None:
+        return
+    if account.user.locked or account.password_hash != verified_account.password_hash:
         raise reasons.log_in_failed(user=account.user.name)
 
 
 def _validate_user(user: User) -> None:
     if unknown := [role for role in user.roles if role not in ROLE_RIGHTS]:
-        raise InvalidRequest(detail=f"there is no role {unknown[0]}")
+        raise InvalidRequest(detail=f"role {unknown[0]} does not exist")
     if len(user.roles) > len(ROLE_RIGHTS):
-        raise InvalidRequest(detail="a role is given twice")
+        raise InvalidRequest(detail="a role is specified twice")
     if len(user.databases) > USER_DATABASES:
-        raise InvalidRequest(detail=f"a user can be limited to {USER_DATABASES} databases, not {len(user.databases)}")
+        raise InvalidRequest(
+            detail=f"a user can be restricted to at most {USER_DATABASES} databases, "
+            f"but {len(user.databases)} were specified"
+        )
 
 
 class PasswordHasher:
-    """Limits the processor time and the memory for passwords. Its methods raise TooManyLogIns."""
+    """Hashes passwords with limited concurrency, to bound CPU time and memory. Raises TooManyLogIns when overloaded."""
 
     def __init__(self, admission: AdmissionController) -> None:
         def build_error(_pool: Pool, _detail: str) -> NotApplied:
             return reasons.too_many_log_ins(retry_ms=1_000)
 
-        self._log_ins = admission.create_pool("log_ins", LOG_INS, build_error, stranger_share=1)
-        self._hashes = admission.create_pool("password_hashes", PASSWORD_HASHES, build_error, stranger_share=1)
+        self._log_ins = admission.create_pool("log_ins", LOG_INS, build_error, unauthenticated_share=1)
+        self._hashes = admission.create_pool("password_hashes", PASSWORD_HASHES, build_error, unauthenticated_share=1)
 
     async def verify(self, password: str, password_hash: str, principal: Principal, context: Context) -> bool:
-        """Return whether a password has this hash."""
+        """Return whether a password matches a hash."""
         return await self._run_in_slot(partial(_verify_password, password, password_hash), principal, context)
 
     async def validate_and_hash(self, password: str, context: Context) -> str:
-        """Return the hash of a new password. Raises InvalidRequest if it is too short or too long."""
+        """Return the hash of a new password. Raise InvalidRequest if the password is too short or too long."""
         if len(password) not in _PASSWORD_CHARACTERS:
-            raise InvalidRequest(detail=f"a password has at least {_PASSWORD_CHARACTERS.start} characters")
+            raise InvalidRequest(
+                detail=f"the password must have at least {_PASSWORD_CHARACTERS.start} characters, "
+                f"and at most {_PASSWORD_CHARACTERS[-1]}"
+            )
         return await self._run_in_slot(partial(_hash_password, password), PRINCIPAL.get(), context)
 
     async def _run_in_slot(self, work: Callable[[], Result], principal: Principal, context: Context) -> Result:
@@ -433,6 +480,6 @@ def _verify_password(password: str, password_hash: str) -> bool:
 
 
 def _generate_dummy_password_hash() -> str:
-    """Return a hash that no password has."""
+    """Return a random Argon2id hash that matches no password."""
     salt, digest = (base64.b64encode(os.urandom(size)).decode().rstrip("=") for size in (16, 32))
     return f"$argon2id$v=19$m={_MEMORY_KIB},t={_PASSES},p=1${salt}${digest}"

@@ -1,7 +1,7 @@
-"""Checks requests before they are processed. The limits are in client/quiesce/limits.py and docs/limits.md.
+"""Validates the form and size of requests. The limits are in client/quiesce/limits.py and docs/limits.md.
 
-These checks need no state. The work that depends on the schema or on stored records has a budget, which the state
-machine enforces: core/quiesce_core/schema/write_budget.py.
+Validation does not depend on the replicated state. Work that depends on the schema or on stored records is limited
+by a budget, which the state machine enforces: see core/quiesce_core/schema/write_budget.py.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from quiesce_node.state.commands import encode_rejecting_unknown_fields
 from quiesce_node.store import StoreView
 
 _KINDS = (records_pb2.RECORD_KIND_DOCUMENT, records_pb2.RECORD_KIND_BLOB)
-# The preserved sections that an export interprets. It copies the others.
+# The JSON types of the preserved sections that an export parses. It copies other sections verbatim.
 _SECTION_TYPES = {"schema": dict[str, msgspec.Raw], "indexes": dict[str, msgspec.Raw], "flatRecords": list[str]}
 _INDEXED_BY = frozenset(databases_pb2.IndexField.By.values())
 
 
 def validate_database_name(name: str) -> None:
-    """Check that a request names a database. The state machine checks whether it exists.
+    """Check that a database name is present. The state machine checks whether the database exists.
 
     Raises:
-        InvalidRequest: it names none.
+        InvalidRequest: the name is empty.
     """
     if not name:
         raise InvalidRequest(detail="the database name is missing")
@@ -53,8 +53,8 @@ def validate_alter_request(request: databases_pb2.AlterSchemaRequest) -> None:
     """Check the form of schema changes. The state machine checks them against the current schema.
 
     Raises:
-        InvalidRequest: the request names no database, has an enum value that this node does not know, or has JSON that
-            an export could not read.
+        InvalidRequest: the database name is missing, an enum value is unknown to this node, or the request contains
+            JSON that an export could not parse.
     """
     validate_database_name(request.database)
     for change in request.changes:
@@ -65,64 +65,67 @@ def validate_alter_request(request: databases_pb2.AlterSchemaRequest) -> None:
             _validate_json(text, msgspec.Raw, f"the metadata of index `{change.create_index.name}`")
         for field in change.create_index.fields:
             if field.by not in _INDEXED_BY:
-                # A newer node may know the value, and would then reach a different state.
+                # A node with a newer version might understand the value, and the replicas would then diverge.
                 raise InvalidRequest(
-                    detail=f"index `{change.create_index.name}`: field `{field.name}` has an unknown by={field.by}"
+                    detail=f"index `{change.create_index.name}`: field `{field.name}` uses the unknown value "
+                    f"by={field.by}"
                 )
 
 
 def _validate_json(text: bytes, expected_type: Any, description: str) -> None:
     try:
-        # The decoder does not check the encoding of strings that it skips.
+        # Decode the UTF-8 first, because msgspec does not validate the strings that it skips.
         msgspec.json.decode(text.decode(), type=expected_type)
     except (ValueError, msgspec.MsgspecError, RecursionError) as error:
-        raise InvalidRequest(detail=f"{description} is not the JSON that an export needs: {error}") from None
+        raise InvalidRequest(detail=f"{description} is not valid JSON for an export: {error}") from None
 
 
 def validate_used_ids(used: database_recovery_pb2.UsedIds) -> None:
-    """Check the next ids of a database in a snapshot. Raises InvalidRequest if one is out of range."""
+    """Validate the id counters of a database from a snapshot. Raise InvalidRequest if one is out of range."""
     location = f"the next ids of database `{used.name}`"
-    # The next id is one above the highest, if all are used.
+    # When all ids are used, a counter is one above the highest valid id.
     validate_rid(location, max(used.next_cluster - 1, 0), 0)
     for cluster, position in used.next_positions.items():
         validate_rid(location, cluster, max(position - 1, 0))
 
 
 def needs_stepwise_index_build(request: databases_pb2.AlterSchemaRequest, view: StoreView) -> bool:
-    """Return whether the new indexes of a request have too many records to be filled at once.
+    """Return whether the request's new indexes cover too many records to be built by a single command.
 
-    Every node would apply nothing else meanwhile. A merge should fail as a whole, so only its budget decides.
+    No node could apply any other command during such a build. An import that merges into a database
+    (`publish_cluster`) should succeed or fail atomically, so it is never split, and only its work budget limits it.
 
     Raises:
         UnknownDatabase: there is no database with that name.
     """
-    created = Counter(
+    new_indexes_per_class = Counter(
         to_lower_case(change.create_index.class_name) for change in request.changes if change.HasField("create_index")
     )
-    if not created or any(change.HasField("publish_cluster") for change in request.changes):
+    if not new_indexes_per_class or any(change.HasField("publish_cluster") for change in request.changes):
         return False
+
     schema = view.get_schema(request.database)
-    records = {cluster.id: cluster.records for cluster in view.get_database(request.database).clusters}
-    return (
-        sum(
-            index_count * sum(records[cluster] for cluster in schema.list_cluster_ids(name))
-            for name, index_count in created.items()
-            if name in schema.classes
-        )
-        > INDEX_BUILD_BATCH_RECORDS
-    )
+    records_per_cluster = {cluster.id: cluster.records for cluster in view.get_database(request.database).clusters}
+    records_to_index = 0
+    for class_name, index_count in new_indexes_per_class.items():
+        if class_name in schema.classes:
+            class_records = sum(records_per_cluster[cluster] for cluster in schema.list_cluster_ids(class_name))
+            records_to_index += index_count * class_records
+    return records_to_index > INDEX_BUILD_BATCH_RECORDS
 
 
 def only_frees_space(request: databases_pb2.AlterSchemaRequest, schema: CompiledSchema) -> bool:
-    """Return whether a request only drops data, and writes almost nothing for that. A full disk accepts it.
+    """Return whether a request only drops data and writes almost nothing, so that it is safe on a full disk.
 
-    An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
+    This is not the case if the dropped records are in an index that remains. Their entries must then be deleted one
+    by one, which could use up the remaining free space on all nodes.
     """
     kinds = {change.WhichOneof("change") for change in request.changes}
     if not kinds <= {"drop_class", "drop_cluster", "drop_index", "discard_cluster"}:
         return False
+
     indexed_classes = {to_lower_case(index.class_name) for index in schema.definition.indexes}
-    # The classes whose records are in an index of a super-class.
+    # A class's own indexes are dropped with it, but the indexes of its superclasses remain.
     inheriting_classes = schema.collect_descendants(indexed_classes)
     indexed_classes |= inheriting_classes
     indexed_clusters = {
@@ -137,11 +140,11 @@ def only_frees_space(request: databases_pb2.AlterSchemaRequest, schema: Compiled
 
 
 def validate_get_request(request: records_pb2.GetRequest) -> None:
-    """Check a read of records.
+    """Validate a request to read records by id.
 
     Raises:
-        BatchTooLarge: it has too many ids.
-        InvalidRequest: it names no database.
+        BatchTooLarge: there are too many ids.
+        InvalidRequest: the database name is missing.
     """
     validate_database_name(request.database)
     if len(request.ids) > GET_IDS:
@@ -149,11 +152,11 @@ def validate_get_request(request: records_pb2.GetRequest) -> None:
 
 
 def validate_lookup_request(request: records_pb2.LookupRequest) -> None:
-    """Check a read by index.
+    """Validate an index lookup.
 
     Raises:
-        BatchTooLarge: it has too many keys.
-        InvalidRequest: it names no database or no index.
+        BatchTooLarge: there are too many keys.
+        InvalidRequest: the database name or the index name is missing.
     """
     validate_database_name(request.database)
     if not request.index_name:
@@ -163,11 +166,11 @@ def validate_lookup_request(request: records_pb2.LookupRequest) -> None:
 
 
 def validate_ranges_request(request: records_pb2.ReadRangesRequest) -> None:
-    """Check a read of ranges of an index.
+    """Validate a request to read index ranges.
 
     Raises:
-        BatchTooLarge: it has too many ranges.
-        InvalidRequest: it names no database or no index, or its ranges are not in order.
+        BatchTooLarge: there are too many ranges.
+        InvalidRequest: the database name or the index name is missing, or the ranges are out of order.
     """
     validate_database_name(request.database)
     if not request.index_name:
@@ -176,51 +179,57 @@ def validate_ranges_request(request: records_pb2.ReadRangesRequest) -> None:
         raise BatchTooLarge(size=len(request.ranges), unit="ranges", limit=INDEX_RANGES)
     bounds = [bound for key_range in request.ranges for bound in (key_range.begin, key_range.end)]
     if bounds != sorted(bounds):
-        raise InvalidRequest(detail="the ranges must ascend, and must not overlap")
+        raise InvalidRequest(detail="the ranges must be in ascending order and must not overlap")
 
 
 def validate_and_encode_write(request: records_pb2.WriteRequest) -> bytes:
-    """Check the form of a batch of writes, and return it encoded. The state machine checks it against the records.
+    """Validate the form and size of a write, and return it encoded for the Raft log.
+
+    The state machine later checks the write against the stored records.
 
     Raises:
-        BatchTooLarge: it has too many operations, or too many bytes in total.
+        BatchTooLarge: there are too many operations, or too many bytes in total.
         RecordTooLarge: a record is too large.
-        InvalidRequest: a value is missing or out of range. The error has the number of the operation, from 0.
+        InvalidRequest: a value is missing or out of range. The error includes the zero-based index of the operation.
     """
     validate_database_name(request.database)
-    # In a session, a batch without operations settles its sequence number.
+    # A session may send an empty batch to ask for the final outcome of an earlier write with the same sequence number.
     if not request.operations and not request.session_id:
         raise InvalidRequest(detail="the batch is empty")
-    if (count := len(request.operations)) > BATCH_OPERATIONS:
-        raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+    operation_count = len(request.operations)
+    if operation_count > BATCH_OPERATIONS:
+        raise BatchTooLarge(size=operation_count, unit="operations", limit=BATCH_OPERATIONS)
     if len(request.undoes) > UNDO_STATEMENTS:
         raise BatchTooLarge(size=len(request.undoes), unit="undone statements", limit=UNDO_STATEMENTS)
     if request.session_id and request.sequence <= request.acknowledged_through:
         raise InvalidRequest(
-            detail=f"sequence {request.sequence} is not above acknowledged_through, {request.acknowledged_through}"
+            detail=f"sequence {request.sequence} must be greater than acknowledged_through "
+            f"({request.acknowledged_through})"
         )
+
     encoded = encode_rejecting_unknown_fields(request)
-    # Most batches only create documents. Native code measures these.
+    # Fast path: most batches only create documents, and native code measures those. It returns None for the rest.
     sizes = created_sizes(encoded)
     if sizes is None:
         sizes = []
         for operation_index, operation in enumerate(request.operations):
             operation_sizes = _validate_operation(operation_index, operation)
             sizes += operation_sizes
-            # Each record of a fill counts as an operation.
+            # A fill is a bulk load of imported records. Each of its records counts as an operation.
             if operation.HasField("fill"):
-                count += max(0, len(operation_sizes) - 1)
+                operation_count += max(0, len(operation_sizes) - 1)
+
     if (largest := max(sizes, default=0)) > RECORD_BYTES:
         raise reasons.record_too_large(size=largest, limit=RECORD_BYTES)
-    if count > BATCH_OPERATIONS:
-        raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+    if operation_count > BATCH_OPERATIONS:
+        raise BatchTooLarge(size=operation_count, unit="operations", limit=BATCH_OPERATIONS)
     if (total := sum(sizes)) > BATCH_BYTES:
         raise BatchTooLarge(size=total, unit="bytes", limit=BATCH_BYTES)
     return encoded
 
 
 def _validate_operation(operation_index: int, operation: records_pb2.Operation) -> Sequence[int]:
-    """Check an operation, and return the sizes of its contents in bytes."""
+    """Validate one operation of a write, and return the size in bytes of each record body or key that it carries."""
     match operation.WhichOneof("operation"):
         case "create":
             return (_validate_create(operation_index, operation.create),)
@@ -244,39 +253,38 @@ def _validate_operation(operation_index: int, operation: records_pb2.Operation) 
         case "fill":
             # The state machine checks the rest.
             if operation.fill.kind not in _KINDS:
-                raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
+                raise InvalidRequest(detail=f"operation {operation_index}: the record kind is missing")
             return list(map(len, operation.fill.bodies))
         case "put":
-            # The state machine checks the kind, and the links of a merge after it has charged for them.
+            # The state machine checks the kind. It also checks a merge's links, after charging them to the budget.
             validate_rid(f"operation {operation_index}", operation.put.cluster, operation.put.position)
             return len(operation.put.body), len(operation.put.merge.expected_body)
         case _:
-            raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
+            raise InvalidRequest(detail=f"operation {operation_index}: the operation is empty or of an unknown kind")
 
 
 def _validate_create(operation_index: int, create: records_pb2.Create) -> int:
-    """Check a create, and return the size of its contents in bytes."""
+    """Validate a create operation, and return the total size in bytes of its body and keys."""
     if create.kind not in _KINDS:
-        raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
+        raise InvalidRequest(detail=f"operation {operation_index}: the record kind is missing")
     target = create.WhichOneof("place")
     if target is None or (target == "class_name" and not create.class_name):
         raise InvalidRequest(detail=f"operation {operation_index}: the record cluster or the class is missing")
     validate_rid(f"operation {operation_index}", create.cluster, create.position)
     if create.temporary_id and not is_valid_temporary_id(create.temporary_id):
         raise InvalidRequest(
-            detail=f"operation {operation_index}: `{create.temporary_id[:50]}` is not a temporary id; "
-            "an example is #12:-2"
+            detail=f"operation {operation_index}: `{create.temporary_id[:50]}` is not a temporary id such as #12:-2"
         )
     return len(create.body) + len(create.out_key.key) + len(create.in_key.key)
 
 
 def validate_rid(location: str, cluster: int, position: int) -> None:
-    """Check the parts of a record id.
+    """Validate both parts of a record id. `location` identifies the id in the error message.
 
     Raises:
         InvalidRequest: a part is out of range.
     """
     if cluster > MAX_CLUSTER_ID:
-        raise InvalidRequest(detail=f"{location}: record cluster {cluster} is above {MAX_CLUSTER_ID}")
+        raise InvalidRequest(detail=f"{location}: record cluster {cluster} exceeds the maximum of {MAX_CLUSTER_ID}")
     if position > MAX_POSITION:
-        raise InvalidRequest(detail=f"{location}: position {position} is above {MAX_POSITION}")
+        raise InvalidRequest(detail=f"{location}: position {position} exceeds the maximum of {MAX_POSITION}")

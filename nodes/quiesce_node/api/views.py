@@ -1,7 +1,8 @@
-"""What each read gets: a view, and a fair turn on the event loop or in a thread.
+"""Provides each read with a view, a consistent state of the store, and schedules reads fairly among users.
 
-Clients keep views open, so that several reads see one state. See docs/decisions/0110.
-A view exists as long as the call `OpenView`. So it needs no lease, and a client that dies leaves no view behind.
+A read normally gets a new view. A client can also keep a shared view open, so that several reads see the same state
+(docs/decisions/0110). A shared view lives exactly as long as its `OpenView` call, so it needs no lease, and a client
+that crashes cannot leak it.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ ReadRequest = (
     | records_pb2.ScanRequest
     | records_pb2.ScanIndexRequest
 )
-# The part of the store that a request scans. A view can run one scan of each at a time.
+# The column family that each request type scans. A view supports only one scan per column family at a time.
 _SCANNED_FAMILIES = {
     records_pb2.ScanRequest: RECORDS,
     records_pb2.ScanIndexRequest: INDEXES,
@@ -56,13 +57,13 @@ Result = TypeVar("Result")
 
 # More threads would only wait for the interpreter lock.
 READ_THREADS = 4
-# Only for calls without an earlier deadline.
+# How long a read waits for a thread, unless its call has an earlier deadline.
 _THREAD_TIMEOUT_S = 60.0
-# The processor time for which the reads of one caller may keep the event loop, before others get as much.
+# The CPU time for which one caller's reads may occupy the event loop before they must yield equal time to others.
 _INLINE_S = 0.02
-# Receiving a request takes about as long, so this much causes no delay.
+# This much CPU time per read is not charged to the caller, because receiving the request takes about as long.
 _ORDINARY_READ_S = 0.0002
-# One task checks for all readers. The entries that they wait for take longer than this to pass through the log.
+# How often one task polls the applied index for all waiting readers. An entry takes longer to pass through the log.
 _POLL_INTERVAL_S = 0.005
 
 
@@ -83,13 +84,16 @@ class ViewProvider:
         *,
         for_user_data: bool = False,
     ) -> StoreView:
-        """Return a view at log index `min_index` or later. The caller must close it (`with`).
+        """Return a view at log index `min_index` or later. The caller must close it.
+
+        Unless `consistency` allows stale reads, first wait for a read barrier, so that the view contains every
+        acknowledged write.
 
         Raises:
-            NoLeader, DeadlineExceeded: a majority did not confirm in time that this node is up to date.
-            DeadlineExceeded: this node has not applied `min_index` in time.
-            ClusterReplaced: the read is linearizable and `for_user_data`, and a successor may have newer writes. The
-                cluster's own state stays readable, because its coordinator still archives, and reports its status.
+            NoLeader, DeadlineExceeded: a quorum did not confirm in time that this node is up to date.
+            DeadlineExceeded: this node did not apply `min_index` in time.
+            ClusterReplaced: the read is linearizable and `for_user_data`, and a successor cluster may have newer
+                writes. Internal state stays readable, because the coordinator still archives and reports status.
         """
         deadline = time.monotonic() + timeout_s
         if consistency != records_pb2.READ_CONSISTENCY_STALE:
@@ -101,7 +105,7 @@ class ViewProvider:
         return self._state.store.open_view()
 
     async def wait_for_session(self, session_id: int, context: Context) -> None:
-        """Wait until this node knows the owner of each session up to this id that was opened before the call.
+        """Catch up with the log if `session_id` is newer than the applied state, so that its owner can be checked.
 
         Raises:
             NoLeader, DeadlineExceeded, NodeOverloaded: this node could not catch up.
@@ -110,29 +114,29 @@ class ViewProvider:
             await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
 
     def check_session_owner(self, request: records_pb2.WriteRequest) -> None:
-        """Check that the caller has opened the session of a write, because anyone can guess the ids of sessions.
+        """Check that the caller owns the session of a write. This is necessary because session ids are guessable.
 
-        Call `wait_for_session` first: a new leader may not have applied the opening yet.
+        Call `wait_for_session` first, because a new leader may not have applied the command that opened the session.
 
         Raises:
-            SessionExpired: another user has opened it, or may open it before the write is applied.
+            SessionExpired: another user opened the session, or could open it before the write is applied.
         """
         caller = CALLER.get()
         session_id = request.session_id
         state = self._state
         if caller is None or not session_id:
             return
-        # In this order, because the applier's thread may open the session in between.
+        # The order matters, because the applier thread may open the session between the two checks.
         if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
             raise reasons.session_expired(session_id=session_id)
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
-        """Return the outcome of a write that was applied before, or None if only the log can tell.
+        """Return the stored outcome of an already applied write, or None if the write must go through the log.
 
         This needs no read barrier, because the outcome of a sequence number never changes.
 
         Raises:
-            SequenceReused: another request has used this sequence number.
+            SequenceReused: a different request already used this sequence number.
         """
         try:
             outcome = self._state.read_outcome(request.session_id, request.sequence)
@@ -144,26 +148,27 @@ class ViewProvider:
         return outcome
 
     def _get_applied_index(self) -> int:
-        # Use the index of a view. An entry becomes visible in views shortly after it was applied.
+        # Ask a view rather than the applier, because an entry becomes visible only shortly after it is applied.
         with self._state.store.open_view() as view:
             return view.applied[0]
 
 
 class AppliedIndexWaiter:
-    """Wakes each reader when its index is applied.
+    """Lets readers wait until a log index has been applied.
 
     Args:
-        applied: returns the index that readers of this node see now.
+        applied: returns the log index that is currently visible to readers on this node.
     """
 
     def __init__(self, applied: Callable[[], int]) -> None:
         self._applied = applied
+        # A min-heap of (log index, tie-breaker, reader's future).
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._order = itertools.count()
         self._poll_task: asyncio.Task[None] | None = None
 
     async def wait(self, index: int, timeout_s: float) -> None:
-        """Wait until `index` is applied.
+        """Wait until `index` is applied. A single background task polls on behalf of all waiting readers.
 
         Raises:
             DeadlineExceeded: it was not applied in time. This node may be behind, or the index comes from another
@@ -171,6 +176,7 @@ class AppliedIndexWaiter:
         """
         if self._applied() >= index:
             return
+
         reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (index, next(self._order), reader))
         if self._poll_task is None:
@@ -179,7 +185,7 @@ class AppliedIndexWaiter:
             async with asyncio.timeout(timeout_s):
                 await reader
         except TimeoutError as error:
-            operation = f"waiting for log index {index}, at {self._applied()} now,"
+            operation = f"Waiting for log index {index} (currently at {self._applied()})"
             raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from error
         finally:
             # Remove readers that have given up, because their index may never be applied.
@@ -192,27 +198,28 @@ class AppliedIndexWaiter:
             await asyncio.sleep(_POLL_INTERVAL_S)
             applied = self._applied()
             while self._waiting and self._waiting[0][0] <= applied:
-                reader = heapq.heappop(self._waiting)[2]
+                _, _, reader = heapq.heappop(self._waiting)
                 if not reader.done():
                     reader.set_result(None)
         self._poll_task = None
 
 
 class ReadScheduler:
-    """Decides when a read of the current principal runs. `threads` has READ_THREADS threads."""
+    """Shares the event loop and the read threads fairly among principals. `threads` must have READ_THREADS workers."""
 
     def __init__(self, calls: ClientCalls, threads: Executor) -> None:
         self._threads = threads
         self._thread_slots = calls.create_pool("read_threads", READ_THREADS)
-        # When each principal will have left the event loop to others for as long as it has used it.
+        # A principal pays for its time on the event loop by yielding the loop for equally long. This is the time at
+        # which each principal's debt is paid off.
         self._paid_at_s = defaultdict[Principal, float](float)
         self._turns = defaultdict[Principal, asyncio.Lock](asyncio.Lock)
 
     async def submit(self, work: Callable[[], Result]) -> Future[Result]:
-        """Wait for a thread, and start `work` in it. The slot stays taken until the work ends.
+        """Wait for a free thread, and start `work` in it. The thread's slot is held until the work finishes.
 
         Raises:
-            NodeOverloaded: the principal got no thread.
+            NodeOverloaded: no thread became available for the principal.
         """
         slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), _THREAD_TIMEOUT_S)
         loop = asyncio.get_running_loop()
@@ -222,27 +229,35 @@ class ReadScheduler:
 
     @contextlib.asynccontextmanager
     async def run_inline(self, view: StoreView, requests: int = 1) -> AsyncIterator[None]:
-        """Wait for the principal's turn on the event loop, and limit the time of the view. The block must not await."""
+        """Run a block of reads on the event loop, throttling principals that use too much CPU time there.
+
+        The block must not await. It gets a time limit on `view`, and the current principal is charged for the CPU time
+        beyond the normal cost of `requests` reads. A principal with too much debt must first wait until it is paid off.
+        """
         principal = PRINCIPAL.get()
         clock = asyncio.get_running_loop().time
         if self._paid_at_s[principal] > clock() + _INLINE_S:
             async with self._turns[principal]:
                 await asyncio.sleep(self._paid_at_s[principal] - clock())
+
         started_at_s = clock()
         thread_started_s = time.thread_time()
         view.limit_time(_INLINE_S)
         try:
             yield
         finally:
-            if (excess_s := time.thread_time() - thread_started_s - requests * _ORDINARY_READ_S) > 0:
+            cpu_s = time.thread_time() - thread_started_s
+            excess_s = cpu_s - requests * _ORDINARY_READ_S
+            if excess_s > 0:
+                # The time counts twice: once for the read itself, and once for the pause that it owes to others.
                 self._paid_at_s[principal] = max(self._paid_at_s[principal], started_at_s) + 2 * excess_s
 
 
 class OpenViews:
-    """Provides the view for each read, and keeps the views that clients hold.
+    """Provides the view for each read, and tracks the shared views that clients keep open.
 
     Args:
-        stall_s: a view ends if no read has used it for this many seconds.
+        stall_s: a shared view expires after being idle for this many seconds.
     """
 
     def __init__(self, calls: ClientCalls, reads: ViewProvider, scheduler: ReadScheduler, *, stall_s: float) -> None:
@@ -253,18 +268,20 @@ class OpenViews:
         self._shared_views: dict[int, SharedView] = {}
 
     async def keep_view_open(self, request: records_pb2.OpenViewRequest, context: Context) -> None:
-        """Keep a view open until the call ends. It counts as a running scan.
+        """Open a shared view, send its id to the client, and keep it open until the call is cancelled or it expires.
+
+        Reads that specify this id all see the same state. The view counts towards the limit on running scans.
 
         Raises:
-            ScanStalled: no read has used the view for `stall_s` seconds.
+            ScanStalled: the view was idle for `stall_s` seconds.
             DeadlineExceeded: the view was open for VIEW_S seconds.
-            MaxResponseBytesExceeded: the definition of the database is too large for the caller.
+            MaxResponseBytesExceeded: the database definition is too large for the caller.
         """
         validate_database_name(request.database)
         async with self._calls.admit_scan(context) as timeout_s:
             view = await self._open_view(request, timeout_s)
             shared_view = SharedView(view, request.database)
-            # Random, so that an id from before a restart never names a new view.
+            # The id is random, so that an id from before a restart does not match a new view. 0 means no view.
             view_id = 1 + secrets.randbelow((1 << 63) - 1)
             try:
                 async with self._scheduler.run_inline(view):
@@ -276,8 +293,10 @@ class OpenViews:
                     watch_token=self.build_watch_token(view),
                     definition_digest=view.get_schema(request.database).digest,
                 )
-                if response.ByteSize() > (limit := get_max_response_bytes(request)):
+                limit = get_max_response_bytes(request)
+                if response.ByteSize() > limit:
                     raise reasons.max_response_bytes_exceeded(limit=limit)
+
                 self._shared_views[view_id] = shared_view
                 await send_stream_message(context, response, self._stall_s)
                 await shared_view.wait_until_expired(self._stall_s)
@@ -291,27 +310,29 @@ class OpenViews:
         )
 
     def build_watch_token(self, view: StoreView) -> changes_pb2.WatchToken | None:
-        """Return the token from which a watch continues after a view, or None if the change log is off."""
+        """Return the token for watching all changes made after a view, or None if the change log is disabled."""
         position = view.watch_position
         return None if position is None else WatchToken(self._calls.cluster_id, position).to_message()
 
     @contextlib.asynccontextmanager
     async def acquire_view(self, request: ReadRequest, context: Context) -> AsyncIterator[StoreView]:
-        """Admit a read, and provide its view: the one that it names, or a new one. The caller must close the view.
+        """Admit a read, and yield the shared view that it specifies or else a new view. The caller must close the view.
 
         Raises:
-            ViewClosed: the request names a view that is not open on this node, or belongs to another database.
+            ViewClosed: the specified view is not open on this node, or belongs to another database.
         """
         if not request.view:
             admit = self._calls.admit_scan if isinstance(request, _STREAMING_REQUESTS) else self._calls.admit_read
             async with admit(context) as timeout_s:
                 yield await self._open_view(request, timeout_s)
             return
+
         async with self._calls.admit_read_in_view(context):
             shared_view = self._shared_views.get(request.view)
             if shared_view is None or shared_view.database != request.database:
                 raise reasons.view_closed(view=request.view, database=request.database)
             try:
+                # This timeout has no deadline. `SharedView.close` triggers it to cancel the read.
                 async with asyncio.timeout(None) as scope:
                     yield await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
             except TimeoutError:
@@ -333,20 +354,23 @@ async def send_stream_message(context: Context, message: Any, stall_s: float) ->
 
 
 class SharedView:
-    """A view that several reads use. It is closed when it has ended and the last read has returned it."""
+    """A view that several reads share. The underlying view stays open after `close` until the last read releases it."""
 
     def __init__(self, view: StoreView, database: str) -> None:
         self.database = database
         self._view = view
         self._scan_locks = {RECORDS: asyncio.Lock(), INDEXES: asyncio.Lock()}
-        # The running reads, by the timeout that can end them.
+        # One timeout scope for each running read. Triggering it cancels the read.
         self._reads: set[asyncio.Timeout] = set()
         self._ended = False
         self._loop = asyncio.get_running_loop()
         self._last_used_s = self._loop.time()
 
     async def share(self, scanned_family: str | None, scope: asyncio.Timeout) -> StoreView:
-        """Return a view of the same state for one read, which must close it. If it scans, wait for its turn."""
+        """Return a handle on this view for one read, which must close it.
+
+        If the read scans a column family, first wait until no other read is scanning that family.
+        """
         self._reads.add(scope)
         scan_lock = self._scan_locks.get(scanned_family or "")
         try:
@@ -357,17 +381,17 @@ class SharedView:
             raise
 
         def release_on_loop() -> None:
-            # A thread may close the view.
+            # The handle may be closed from a read thread.
             self._loop.call_soon_threadsafe(self._release_read, scope, scan_lock)
 
         return self._view.share(release_on_loop)
 
     async def wait_until_expired(self, stall_s: float) -> NoReturn:
-        """Wait until the view must end.
+        """Wait until the view expires, and raise the reason.
 
         Raises:
-            ScanStalled: no read has used it for `stall_s` seconds.
-            DeadlineExceeded: it was open for VIEW_S seconds.
+            ScanStalled: the view was idle for `stall_s` seconds.
+            DeadlineExceeded: the view was open for VIEW_S seconds.
         """
         deadline_s = self._last_used_s + VIEW_S
         while (now_s := self._loop.time()) < deadline_s:
@@ -378,11 +402,11 @@ class SharedView:
         raise DeadlineExceeded(operation="The query", seconds=VIEW_S)
 
     def close(self) -> None:
-        """End the running reads. The last one closes the view."""
+        """Cancel the running reads. The last read to finish closes the underlying view."""
         self._ended = True
         for scope in self._reads:
+            # Rescheduling fails if the read has left its scope while its thread is still running.
             with contextlib.suppress(RuntimeError):
-                # The read has finished, but its thread has not.
                 scope.reschedule(self._loop.time())
         self._close_if_unused()
 
@@ -399,11 +423,11 @@ class SharedView:
 
 
 def get_online_database(view: StoreView, name: str) -> databases_pb2.Database:
-    """Return a database that may be read, without the record clusters that a merge is filling.
+    """Return a database as readers see it, without the record clusters that a merge is still importing.
 
     Raises:
-        UnknownDatabase: no database has this name.
-        DatabaseImporting: its import is not complete.
+        UnknownDatabase: the database does not exist.
+        DatabaseImporting: the database is still being imported.
     """
     database = view.get_database(name)
     if database.state == databases_pb2.DATABASE_STATE_IMPORTING:

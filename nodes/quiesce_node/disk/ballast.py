@@ -1,7 +1,10 @@
-"""Lets a node start on a full disk. It keeps a ballast file for that, as CockroachDB does.
+"""Lets a node start on a full disk.
 
-Only the ballast file, checkpoints and temporary files are ever removed: never the log, the vote, or a file that the
-store uses.
+Opening the store writes files, so a node needs some free space just to start. Like CockroachDB, it sets that space
+aside in a ballast file, which it deletes in an emergency.
+
+Only the ballast file, checkpoints and temporary files are ever deleted: never the Raft log, the vote, or a file that
+the store uses.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from quiesce_node.disk.watermark import compute_floor_bytes
 from quiesce_node.store.engine import Engine
 from quiesce_node.store.store import find_current_directory
 
-# What a start writes besides tables: RocksDB's MANIFEST, options and info log.
+# Space for the files other than tables that RocksDB writes at startup: MANIFEST, options and info log.
 _START_OVERHEAD_BYTES = 2 * MEBIBYTE
 _MEASURE_INTERVAL_S = 1.0
 _LOG_INTERVAL_S = 10.0
@@ -33,18 +36,18 @@ _log = structlog.get_logger("disk")
 
 
 class Ballast:
-    """A file without content that occupies `target_bytes` bytes. Its methods block, and raise no disk errors."""
+    """A placeholder file that reserves `target_bytes` of disk space. Its methods block, and never raise disk errors."""
 
     def __init__(self, path: Path, target_bytes: int) -> None:
         self._path = path
         self.target_bytes = target_bytes
-        # The present size; 0: there is no file.
+        # The current file size, or 0 if the file does not exist.
         self.size_bytes = 0
         with contextlib.suppress(OSError):
             self.size_bytes = path.stat().st_size
 
     def allocate(self) -> None:
-        """Give the file its target size."""
+        """Create the file, or resize it to `target_bytes`."""
         try:
             with self._path.open("ab") as file:
                 if sys.platform == "linux" and self.target_bytes:
@@ -52,23 +55,23 @@ class Ballast:
                 file.truncate(self.target_bytes)
             self.size_bytes = self.target_bytes
         except OSError as error:
-            _log.warning("the ballast file cannot be created", path=str(self._path), error=str(error))
-            # A failed allocation may keep a part of the space.
+            _log.warning("could not create the ballast file", path=str(self._path), error=str(error))
+            # A failed allocation may still occupy some of the space.
             self.release()
             if error.errno != errno.ENOSPC:
-                # Another attempt would fail too.
+                # More free space would not fix this error, so stop trying.
                 self.target_bytes = 0
 
     def release(self) -> None:
         """Remove the file, if it exists."""
         with contextlib.suppress(OSError):
             self._path.unlink()
-            _log.warning("disk full: the ballast file is removed", path=str(self._path), bytes=self.size_bytes)
+            _log.warning("disk full: removed the ballast file", path=str(self._path), bytes=self.size_bytes)
         self.size_bytes = 0
 
 
 def free_space_for_start(data: DataDirectory, reserve_bytes: int) -> int:
-    """Remove files that the node can do without, while its disk is too full. Return the free bytes that a start needs.
+    """Delete expendable files if the disk is too full to start. Return the free bytes that startup needs.
 
     Raises:
         OSError, DiskFailed: the disk reported an error.
@@ -90,12 +93,12 @@ def _remove_checkpoints(data: DataDirectory) -> None:
     state_transfers = data.outgoing_checkpoints, data.incoming_checkpoints
     for directory in (data.checkpoints, *state_transfers, data.scrub_checkpoint, data.index_build):
         if directory.exists():
-            _log.warning("disk full: checkpoints are removed", path=str(directory))
+            _log.warning("disk full: removing checkpoints", path=str(directory))
             remove_tree(directory)
 
 
 def _remove_unfinished_tables(data: DataDirectory) -> None:
-    """Remove the output of an interrupted compaction. RocksDB does that too, but only after it has written more."""
+    """Delete the output of an interrupted compaction. RocksDB does this too, but only after it writes new files."""
     try:
         directory = find_current_directory(data.store)
         if directory is None:
@@ -103,18 +106,18 @@ def _remove_unfinished_tables(data: DataDirectory) -> None:
         with contextlib.closing(Engine(directory, read_only=True)) as engine:
             live_names = engine.list_table_names()
     except QuiesceError as error:
-        _log.warning("disk full: the store cannot be searched for unfinished tables", error=str(error))
+        _log.warning("disk full: could not search the store for unfinished tables", error=str(error))
         return
     for path in directory.glob("*.sst"):
         if path.name not in live_names:
-            _log.warning("disk full: an unfinished table is removed", path=str(path))
+            _log.warning("disk full: removing an unfinished table", path=str(path))
             path.unlink()
 
 
 async def wait_for_free_space(
     path: Path, needed_bytes: int, stop: asyncio.Event, measure_free: Callable[[Path], int]
 ) -> bool:
-    """Wait until the disk of `path` has `needed_bytes` free. Return False if `stop` is set first."""
+    """Wait until `needed_bytes` are free on the disk that contains `path`. Return False if `stop` is set first."""
     loop = asyncio.get_running_loop()
     logged_at_s = -_LOG_INTERVAL_S
     while (free_bytes := await asyncio.to_thread(measure_free, path)) < needed_bytes:

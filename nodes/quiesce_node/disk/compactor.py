@@ -1,8 +1,10 @@
-"""Frees the space of dropped data, and keeps RocksDB's compactions within the free space.
+"""Reclaims the space used by dropped data, and keeps RocksDB's compactions from filling the disk.
 
-A drop only writes a range deletion. Its space becomes free after a compaction of that range, and after the views and
-checkpoints that use the old tables have ended. A full node refuses writes, so RocksDB would never start that compaction
-by itself.
+Dropping data only writes a range tombstone. The space is freed once that key range has been compacted, and no view or
+checkpoint pins the old tables (SST files) any longer. RocksDB compacts in response to writes, and a node with a full
+disk rejects writes, so the node must start this compaction itself.
+
+The methods marked "Blocking" run on worker threads. The other public methods run on the event loop.
 """
 
 from __future__ import annotations
@@ -33,19 +35,19 @@ from quiesce_node.store.engine import CHANGES, FAMILIES, Engine, KeyRange, Table
 from quiesce_node.store.store import Store
 
 _POLL_INTERVAL_S = 1.0
-# Each compaction also rewrites live data. So drops that follow each other share one.
+# Each compaction also rewrites live data, so drops within this interval share one compaction.
 RECLAIM_INTERVAL_S = 10.0
-# No compaction writes this much. With more free space beyond the reserve, the tables are not examined.
+# No compaction writes this much. If this much is free on top of the reserve, the estimate is skipped.
 _AMPLE_BYTES = 16 << 30
-# Younger views are not worth a report.
+# Views younger than this are not reported as holding space.
 _MIN_HOLDER_AGE_S = 5.0
-# Less is worth neither a compaction nor a report.
+# Smaller amounts are not worth compacting or reporting.
 _MIN_BYTES = MEBIBYTE
 _log = structlog.get_logger("disk")
 
 
 class Compactor:
-    """Controls the compactions of a store and its ballast file. `run` must run as long as the node.
+    """Manages a store's compactions and its ballast file. `run` must keep running for the lifetime of the node.
 
     Args:
         scans: the running scans and views, with the monotonic time at which each began.
@@ -54,23 +56,28 @@ class Compactor:
     def __init__(
         self, store: Store, data: DataDirectory, watermark: Watermark, ballast: Ballast, scans: Mapping[ReadCall, float]
     ) -> None:
+        """Set up the reclaiming of space from dropped data. `scans` maps each running scan to its start time."""
         self._store = store
         self._data = data
         self._watermark = watermark
         self.ballast = ballast
         self._scans = scans
+        # The engine that was last inspected. A state transfer replaces the store's engine.
         self._engine: Engine | None = None
-        # The tables of each column family at the last estimate. There may be too many for ten estimates per second.
+        # The tables of each column family at the last estimate. The estimate is only repeated when they change,
+        # because a store can have too many tables for ten estimates per second.
         self._estimated_tables: list[Sequence[Table]] = []
-        # The ranges that await their compaction, each with RocksDB's sequence number at its deletion.
+        # The key ranges awaiting compaction, each with the RocksDB sequence number of its deletion.
         self._dropped: dict[KeyRange, int] = {}
         self._needs_flush = False
         self._reclaimed_at_s = -math.inf
         # The checkpoints that existed at the end of the last compaction of dropped data.
         self._checkpoints_at_reclaim: set[Path] = set()
-        # About how many bytes await their compaction, and whether that lacks free space.
+        # The approximate size of the dropped data that is awaiting compaction.
         self.dropped_bytes = 0
+        # Whether that compaction is waiting for free space.
         self.lacks_space = False
+        # The size of the obsolete tables that are pinned by views, and by each checkpoint.
         self._view_bytes = 0
         self._checkpoint_bytes: dict[Path, int] = {}
 
@@ -85,43 +92,45 @@ class Compactor:
             await asyncio.to_thread(self.reclaim_space)
 
     def limit_compactions(self) -> None:
-        """Tell the watermark what the largest compaction needs. Pause compactions while it does not fit. Blocking."""
+        """Estimate the space that the largest compaction needs, and pause compactions if it does not fit. Blocking."""
         engine = self._store.engine
         watermark = self._watermark
         is_ample = not watermark.reserve or watermark.free > watermark.reserve + _AMPLE_BYTES
         tables = [] if is_ample else [engine.list_tables(family) for family in FAMILIES]
         if tables != self._estimated_tables:
             self._estimated_tables = tables
-            # A flush may run at the same time.
-            watermark.compaction_bytes = (
-                0 if is_ample else _estimate_largest_compaction(engine, {}) + engine.memtable_bytes
-            )
-        # Each change writes a file, so there is a gap between the two thresholds.
+            if is_ample:
+                watermark.compaction_bytes = 0
+            else:
+                # A memtable flush may run at the same time.
+                watermark.compaction_bytes = _estimate_largest_compaction(engine, {}) + engine.memtable_bytes
+
+        # Pausing and resuming each write a file, so a margin between the two thresholds prevents flapping.
         margin_bytes = watermark.floor if engine.compactions_paused else 0
         paused = watermark.free < watermark.compaction_threshold + margin_bytes
         if paused != engine.compactions_paused:
-            _log.info("compactions are paused" if paused else "compactions continue", free=watermark.free)
+            _log.info("compactions are paused" if paused else "compactions resumed", free=watermark.free)
             engine.set_compactions_paused(paused)
 
     def adjust_ballast(self) -> None:
-        """Remove the ballast file if the node needs its space, and create it if there is enough again. Blocking."""
+        """Delete the ballast file if the node needs its space, and recreate it once there is enough. Blocking."""
         watermark = self._watermark
         ballast = self.ballast
         missing_bytes = ballast.target_bytes - ballast.size_bytes
+        spare_bytes = watermark.free - max(watermark.reserve, watermark.append_threshold)
         if self.lacks_space or watermark.needs_ballast:
             # A running compaction could take this space too, and leave none for the next start.
             if ballast.size_bytes and not self._store.engine.is_compacting():
                 ballast.release()
-        elif missing_bytes < 0 or 0 < missing_bytes <= watermark.free - max(
-            watermark.reserve, watermark.append_threshold
-        ):
+        elif missing_bytes < 0 or 0 < missing_bytes <= spare_bytes:
+            # Shrinking the file is always possible, but growing it needs spare space.
             ballast.allocate()
             watermark.missing_ballast_bytes = 0
             watermark.measure_free_space()
         watermark.missing_ballast_bytes = max(0, ballast.target_bytes - ballast.size_bytes)
 
     def reclaim_space(self) -> None:
-        """Compact the dropped ranges that no view reads, if the free space allows it. Blocking, maybe for minutes."""
+        """Compact dropped ranges if possible, then measure the space that is still held. Blocking; may take minutes."""
         engine = self._store.engine
         try:
             self._collect_dropped_ranges(engine)
@@ -131,7 +140,8 @@ class Compactor:
             # A state transfer may have replaced the engine meanwhile.
             if not engine.closed:
                 raise
-        # On an idle node, they would keep the tables from before a compaction for ever.
+
+        # On an idle node, cached iterators would pin the pre-compaction tables forever.
         self._store.close_spare_iterators()
         self.dropped_bytes = sum(
             estimate_dropped_bytes(engine.list_tables(family), ranges)
@@ -143,45 +153,48 @@ class Compactor:
         }
 
     def find_holding_reads(self) -> dict[ReadCall, SpaceHolder]:
-        """Return the scans and views that keep dropped data on the disk, or any old tables on a full disk."""
+        """Return the scans and views that pin dropped data. On a full disk, pinning any obsolete table qualifies."""
         now_s = time.monotonic()
         held_bytes = self._view_bytes + self.dropped_bytes
-        return {
-            read: SpaceHolder(kind=SpaceHolder.KIND_VIEW, name=read.peer, age_ms=int(age_s * 1000), bytes=held_bytes)
-            for read, started_s in self._scans.items()
-            if (age_s := now_s - started_s) >= _MIN_HOLDER_AGE_S
-            and held_bytes >= _MIN_BYTES
-            and (self.dropped_bytes or started_s < self._reclaimed_at_s or self._watermark.full)
-        }
+        if held_bytes < _MIN_BYTES:
+            return {}
+
+        holders = {}
+        for read, started_s in self._scans.items():
+            age_s = now_s - started_s
+            pins_dropped_data = bool(self.dropped_bytes) or started_s < self._reclaimed_at_s
+            if age_s >= _MIN_HOLDER_AGE_S and (pins_dropped_data or self._watermark.full):
+                holders[read] = SpaceHolder(
+                    kind=SpaceHolder.KIND_VIEW, name=read.peer, age_ms=int(age_s * 1000), bytes=held_bytes
+                )
+        return holders
 
     def find_holding_checkpoints(self) -> dict[Path, SpaceHolder]:
-        """Return the checkpoints that keep dropped data on the disk, or any old tables on a full disk."""
-        return {
-            path: SpaceHolder(
-                kind=SpaceHolder.KIND_BACKUP
-                if path.parent == self._data.checkpoints
-                else SpaceHolder.KIND_STATE_TRANSFER,
-                name=path.name,
-                bytes=obsolete_bytes + self.dropped_bytes,
-            )
-            for path, obsolete_bytes in self._checkpoint_bytes.items()
-            if obsolete_bytes + self.dropped_bytes >= _MIN_BYTES
-            and (self.dropped_bytes or path in self._checkpoints_at_reclaim or self._watermark.full)
-        }
+        """Return the checkpoints that pin dropped data. On a full disk, pinning any obsolete table qualifies."""
+        holders = {}
+        for path, obsolete_bytes in self._checkpoint_bytes.items():
+            held_bytes = obsolete_bytes + self.dropped_bytes
+            pins_dropped_data = bool(self.dropped_bytes) or path in self._checkpoints_at_reclaim
+            if held_bytes >= _MIN_BYTES and (pins_dropped_data or self._watermark.full):
+                is_backup = path.parent == self._data.checkpoints
+                kind = SpaceHolder.KIND_BACKUP if is_backup else SpaceHolder.KIND_STATE_TRANSFER
+                holders[path] = SpaceHolder(kind=kind, name=path.name, bytes=held_bytes)
+        return holders
 
     def list_blocking_state_transfers(self) -> list[str]:
-        """Return the ids of the outgoing checkpoints, if the disk is full only because of their old tables."""
+        """Return the ids of the outgoing checkpoints, if releasing them would free enough space to resume writes."""
         watermark = self._watermark
         sizes = {
             path.name: size
             for path, size in self._checkpoint_bytes.items()
             if path.parent == self._data.outgoing_checkpoints and size >= _MIN_BYTES
         }
-        return list(sizes) if watermark.free + max(sizes.values(), default=0) >= watermark.resume_threshold else []
+        free_after_release = watermark.free + max(sizes.values(), default=0)
+        return list(sizes) if free_after_release >= watermark.resume_threshold else []
 
     def _collect_dropped_ranges(self, engine: Engine) -> None:
         if engine is not self._engine:
-            # The tables tell what an earlier process, or the sender of this store, has not compacted.
+            # After a restart or a state transfer, only the tables show which ranges still need compaction.
             self._engine = engine
             self._dropped = {}
             self.lacks_space = False
@@ -192,6 +205,7 @@ class Compactor:
             self._needs_flush = True
 
     def _add_leftover_ranges(self, engine: Engine) -> None:
+        """Queue the dropped or trimmed key ranges that still have data in the tables."""
         state = self._store.state
         key_ranges = find_trimmed_ranges(engine.list_tables(CHANGES), state.change_log)
         for family in FAMILIES:
@@ -200,6 +214,10 @@ class Compactor:
             self._dropped.setdefault(key_range, engine.get_oldest_view_sequence())
 
     def _compact_dropped_ranges(self, engine: Engine) -> None:
+        """Compact the dropped key ranges that no open view can still read, to free their disk space.
+
+        If there is not enough free space for the flush or the compaction, the ranges stay queued for the next call.
+        """
         table_bytes = sum(
             table.size_bytes
             for family, ranges in _group_by_family(self._dropped).items()
@@ -207,26 +225,29 @@ class Compactor:
             if any(key_range.overlaps(table) for key_range in ranges)
         )
         if table_bytes + engine.measure_memtable_bytes() < _MIN_BYTES:
-            # RocksDB's own compactions free that in time.
+            # Too little to gain. RocksDB's automatic compactions will free it eventually.
             self._dropped = {}
             self._needs_flush = False
             self.lacks_space = False
             return
+
         if self._needs_flush:
             if not self._check_free_space(engine.measure_memtable_bytes()):
                 return
-            # The write-ahead log has dropped data too. It is deleted only after all column families are flushed.
+            # The write-ahead log also contains dropped data, and is only deleted after all column families are flushed.
             engine.flush()
             self._needs_flush = False
-        # A compaction would copy the data that an older view can still read.
+
+        # Skip ranges that an older view can still read, because a compaction would only copy their data.
         oldest_sequence = engine.get_oldest_view_sequence()
         due_ranges = {
             key_range: sequence for key_range, sequence in self._dropped.items() if sequence <= oldest_sequence
         }
-        # A checkpoint keeps the input of each step, so the outputs of the steps add up.
+        # A compaction runs in steps. A checkpoint pins the input of each step, so their outputs accumulate on disk.
         steps = 3 if self._data.list_checkpoint_directories() else 1
         if not due_ranges or not self._check_free_space(steps * _estimate_largest_compaction(engine, due_ranges)):
             return
+
         started_s = time.monotonic()
         for key_range in sorted(due_ranges):
             self._store.close_spare_iterators()
@@ -235,7 +256,7 @@ class Compactor:
         self._reclaimed_at_s = time.monotonic()
         self._checkpoints_at_reclaim = set(self._data.list_checkpoint_directories())
         _log.info("dropped data compacted", ranges=len(due_ranges), seconds=round(self._reclaimed_at_s - started_s, 1))
-        # `compact_range` reports no failure. What it has left is tried again.
+        # `compact_range` does not report failures, so queue any ranges that it left behind.
         self._add_leftover_ranges(engine)
 
     def _check_free_space(self, needed_bytes: int) -> bool:
@@ -245,7 +266,9 @@ class Compactor:
         lacks_space = bool(watermark.reserve) and watermark.free < needed_bytes + watermark.floor
         if lacks_space and not self.lacks_space:
             _log.warning(
-                "dropped data waits for free space", free=watermark.free, needed=needed_bytes + watermark.floor
+                "not enough free space to compact dropped data",
+                free=watermark.free,
+                needed=needed_bytes + watermark.floor,
             )
         self.lacks_space = lacks_space
         return not lacks_space
@@ -259,7 +282,10 @@ def _group_by_family(ranges: Mapping[KeyRange, int]) -> dict[str, list[KeyRange]
 
 
 def _estimate_largest_compaction(engine: Engine, dropped: Mapping[KeyRange, int]) -> int:
-    """Return the most that a compaction writes: one of `dropped`, or any if that is empty. Only one runs at a time."""
+    """Return the maximum bytes written by a compaction of `dropped`, or by any compaction if `dropped` is empty.
+
+    The column families do not add up, because only one compaction runs at a time.
+    """
     ranges = _group_by_family(dropped)
     return max(
         estimate_compaction_bytes(engine.list_tables(family), engine.get_base_level(family), ranges.get(family, ()))
@@ -268,8 +294,8 @@ def _estimate_largest_compaction(engine: Engine, dropped: Mapping[KeyRange, int]
 
 
 def _measure_obsolete_tables(checkpoint: Path, store: Path) -> int:
-    """Return the bytes of the tables of a checkpoint that the store has deleted."""
-    # The checkpoint may be removed at the same time.
+    """Return the total size of the tables that the store has deleted but the checkpoint still links to."""
+    # The checkpoint may be removed concurrently.
     with contextlib.suppress(OSError):
         return sum(path.stat().st_size for path in checkpoint.glob("*.sst") if not (store / path.name).exists())
     return 0

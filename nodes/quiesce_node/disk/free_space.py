@@ -1,7 +1,10 @@
-"""Keeps a reserve of free space on the disk. Compactions, backups and elections need it while nothing else may grow.
+"""Keeps a reserve of free disk space, so that compactions, backups and elections still work on a full disk.
 
-A node with a full disk accepts no writes of clients, and leadership moves to a node with more free space.
-`watermark.py` has the thresholds, and `compactor.py` frees the space of dropped data.
+A disk is "full" when little more than this reserve is left. The node then rejects client writes, and transfers
+leadership to a node with more free space. `watermark.py` defines the thresholds, and `compactor.py` reclaims the space
+used by dropped data.
+
+The monitor runs on the event loop, and measures the disk on a worker thread.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from quiesce_node.serving.leadership import NodeLeadership
 
 _SLOW_INTERVAL_S = 1.0
 _FAST_INTERVAL_S = 0.1
-# Closer to its threshold than this, the disk is measured at the fast interval.
+# The fast interval applies when the free space is within this distance of the write threshold.
 _NEAR_BYTES = 1 << 30
 _CONSENSUS_TIMEOUT_S = 2.0
 _RETRY_MS = 500
@@ -33,11 +36,11 @@ _log = structlog.get_logger("disk")
 
 
 class FreeSpaceMonitor:
-    """Measures the disk, and admits the commands that need space. `run` must run as long as the node.
+    """Monitors free space, and admits commands that need it. `run` must keep running for the lifetime of the node.
 
     Args:
         count_dropped_databases: returns how many databases were ever dropped in the applied state.
-        change_log_limit_bytes: reported to the other nodes with the state of the disk.
+        change_log_limit_bytes: reported to the other nodes along with the disk state.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class FreeSpaceMonitor:
         count_dropped_databases: Callable[[], int],
         change_log_limit_bytes: int = 0,
     ) -> None:
+        """Set up the monitor that rejects writes when this node's disk is full, or too many other voters' disks are."""
         self._path = path
         self._watermark = watermark
         self._compactor = compactor
@@ -60,36 +64,40 @@ class FreeSpaceMonitor:
         self._serving_control = serving_control
         self._count_dropped_databases = count_dropped_databases
         self._change_log_limit_bytes = change_log_limit_bytes
-        # The voters whose full disks keep a majority from storing writes, as text. Empty: there are none.
-        self._full_majority = ""
-        # Likewise, for the commands that may use the reserve.
-        self._exhausted_majority = ""
+        # Text for the DiskFull error that lists the voters whose full disks block a quorum. Empty if there are none.
+        self._full_voters_text = ""
+        # The same text, counting only voters that have also used up their reserve of free space.
+        self._exhausted_voters_text = ""
 
     async def run(self) -> None:
         """Check the disk regularly. Runs until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._monitor_disk())
-            tasks.create_task(self._step_back_while_full())
+            tasks.create_task(self._step_down_while_full())
             while True:
                 self.exchange_disk_state()
                 await asyncio.sleep(_FAST_INTERVAL_S)
 
     @contextlib.contextmanager
     def admit_command(self, size_bytes: int, may_use_reserve: bool) -> Iterator[None]:
-        """Count a command against the free space while the block proposes it.
+        """Check that a command fits on disk, and set its space aside while the `with` block proposes it.
+
+        With `may_use_reserve`, the command is accepted even on a full disk, until the reserve is used up too.
 
         Raises:
-            NotLeader, NoLeader, NodeOverloaded: this node accepts no proposals anyway. Another leader may have free
-                space.
-            DiskFull: the disk of this node is full, or so many others are that the command cannot be committed.
+            NotLeader, NoLeader, NodeOverloaded: this node would reject the proposal anyway. These errors take
+                precedence over DiskFull, because the actual leader may have free space.
+            DiskFull: this node's disk is full, or too few voters have the free space to commit the command.
         """
         watermark = self._watermark
         if not watermark.accepts_write(size_bytes, may_use_reserve=may_use_reserve):
             self._consensus.check_can_propose()
             raise self._build_disk_full_error(str(self._path), watermark.free)
-        if full_disks := self._exhausted_majority if may_use_reserve else self._full_majority:
+        full_disks = self._exhausted_voters_text if may_use_reserve else self._full_voters_text
+        if full_disks:
             self._consensus.check_can_propose()
             raise self._build_disk_full_error(full_disks, None)
+
         watermark.pending_bytes += size_bytes
         try:
             yield
@@ -98,18 +106,23 @@ class FreeSpaceMonitor:
             watermark.count_written_bytes(size_bytes)
 
     def refuses_writes(self) -> bool:
-        """Return whether this node refuses the writes of clients, because its disk or those of a majority are full."""
-        return self._watermark.full or bool(self._full_majority)
+        """Return whether client writes are rejected, because this disk is full or no quorum has free space."""
+        return self._watermark.full or bool(self._full_voters_text)
 
     def exchange_disk_state(self) -> None:
-        """Report the state of this disk to the other nodes, and apply what they have reported."""
+        """Report this node's disk state to its peers, and act on their latest reports.
+
+        On the leader, the reports show whether a quorum can still store writes. On a follower, the leader's report
+        determines whether the follower may use its reserve of free space to catch up.
+        """
         watermark = self._watermark
         dropped_databases = self._count_dropped_databases()
         disks = self._consensus.peers.get_voter_disk_states()
-        self._full_majority = self._describe_full_majority({node for node in disks if disks[node].disk_full})
-        self._exhausted_majority = self._describe_full_majority(
+        self._full_voters_text = self._describe_blocking_voters({node for node in disks if disks[node].disk_full})
+        self._exhausted_voters_text = self._describe_blocking_voters(
             {node for node in disks if disks[node].reserve_exhausted}
         )
+
         is_exhausted = watermark.free < watermark.floor
         self._consensus.peers.report_disk_state(
             self._consensus.peers.disk_state._replace(
@@ -120,7 +133,8 @@ class FreeSpaceMonitor:
                 change_log_limit=self._change_log_limit_bytes,
             )
         )
-        # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
+
+        # A follower uses its reserve only if its backlog has stopped growing, or contains a drop that will free space.
         leader = disks.get(self._consensus.get_status().leader_id, DiskState())
         watermark.awaits_drop = leader.dropped_databases > dropped_databases
         watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop
@@ -132,7 +146,7 @@ class FreeSpaceMonitor:
             await asyncio.to_thread(self._measure_disk)
             if watermark.full != was_full:
                 was_full = watermark.full
-                # The priority follows from the reported state.
+                # Report first, because the election priority is derived from the reported state.
                 self.exchange_disk_state()
                 self._leadership.update_election_priority()
                 self._log_disk_state()
@@ -144,7 +158,7 @@ class FreeSpaceMonitor:
         self._compactor.limit_compactions()
         self._compactor.adjust_ballast()
 
-    async def _step_back_while_full(self) -> None:
+    async def _step_down_while_full(self) -> None:
         while True:
             if self._watermark.full and not await self._release_state_transfers():
                 await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
@@ -152,34 +166,38 @@ class FreeSpaceMonitor:
             await asyncio.sleep(_SLOW_INTERVAL_S)
 
     async def _release_state_transfers(self) -> bool:
-        """Free the old tables of state transfers, if that ends a full disk. Return whether there were any.
+        """Release outgoing checkpoints, if that frees enough space to resume writes. Return whether any were released.
 
-        A new leader would begin the transfer again, until its own disk is full.
+        Stepping down would not help here, because the new leader would restart the state transfer and fill its own
+        disk.
         """
         released = False
         for checkpoint_id in self._compactor.list_blocking_state_transfers():
             released |= await self._consensus.state_transfers.release_checkpoint(checkpoint_id)
         return released
 
-    def _describe_full_majority(self, full_peers: set[int]) -> str:
-        """Name the full disks, if the voters that answer and have free space are no majority. Otherwise return "".
+    def _describe_blocking_voters(self, full_peers: set[int]) -> str:
+        """Describe the full disks that prevent a quorum from storing writes, or return "" if they do not.
 
-        If the answering voters are no majority even with free space, the disks are not the reason: then this node loses
-        leadership within an election timeout.
+        The result takes the place of the path in the DiskFull message. If too few voters are reachable in the first
+        place, the disks are not the cause, and this node will lose leadership within an election timeout.
         """
         if not full_peers:
             return ""
+
         voters = self._leadership.get_voter_progress()
         reachable = {node for node, voter in voters.items() if voter.active}
         full_voters = reachable & full_peers
-        # They answer, but store no entries. If they counted, no full follower would use its reserve, and the log
-        # would stand still for as long as the transfer lacks free space.
+        # Nodes that are receiving a state transfer respond, but store no entries. If they counted toward the quorum,
+        # no full follower would use its reserve, and the log would stall while the transfer waits for free space.
         transfers = self._consensus.state_transfers.pacer.list_transfers()
         receivers = {transfer.node_id for transfer in transfers} & (reachable - full_voters)
         majority = len(voters) // 2 + 1
-        if not full_voters or not len(reachable - full_voters - receivers) < majority <= len(reachable):
+        writable_voters = reachable - full_voters - receivers
+        if not full_voters or len(writable_voters) >= majority or len(reachable) < majority:
             return ""
-        location = f"{format_node_ids(full_voters)}, which a majority needs"
+
+        location = f"{format_node_ids(full_voters)}, which is needed for a quorum"
         if receivers:
             location += f" during the state transfer to {format_node_ids(receivers)}"
         if unreachable := voters.keys() - reachable:

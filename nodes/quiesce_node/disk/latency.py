@@ -1,8 +1,10 @@
 """Detects a slow or hanging disk, and keeps leadership and clients away from it.
 
-All nodes write the same entries to their logs, so the durations of these writes are comparable. Each node reports its
-mean with its Raft messages. A leader compares itself with its fastest follower, and a follower with its leader.
-A slow node gives way only to a much faster one, so nothing moves if all disks are slow.
+All nodes write the same entries to their Raft logs, so their write latencies are comparable. Each node reports its
+mean latency along with its Raft messages. A leader compares itself with its fastest follower, and a follower with its
+leader. A slow node only yields to a much faster one, so nothing changes if all disks are slow.
+
+The monitor runs on the event loop and does no disk I/O, so it keeps working while the Raft thread is stuck in a write.
 """
 
 from __future__ import annotations
@@ -20,28 +22,28 @@ from quiesce_node.serving.leadership import NodeLeadership, is_much_slower
 from quiesce_node.state.leases import get_drained_node_id
 
 _CHECK_INTERVAL_S = 0.25
-# A follower that is much slower than its leader serves no reads from this latency on.
+# At or above this latency, a follower that is much slower than its leader stops serving reads.
 _READ_DELAY_MS = 100
-# From this latency on, a disk is reported even if no other disk is faster.
+# At or above this latency, a disk is reported as slow even if no other disk is faster.
 _VERY_SLOW_MS = 500
-# How long a disk must be slower than another, or very slow. One stall leaves the moving average sooner than that.
+# How long each condition must last before the node reacts. A single stall drops out of the moving average sooner.
 _SLOWER_FOR_S = 10.0
 _VERY_SLOW_FOR_S = 30.0
 _RECOVERED_FOR_S = 5.0
-# A write hangs after this time, or after an election timeout if that is longer.
+# A write is considered hung after this time, or after an election timeout if that is longer.
 _MIN_HANG_S = 3.0
-# On a busy node, a write also waits for the processor and the interpreter lock, as the event loop does. This many times
-# the lag of the event loop is not blamed on the disk.
+# On a busy node, a write also waits for the CPU and the GIL, just as the event loop does. To avoid blaming the disk
+# for that, this multiple of the event loop lag is subtracted from the latency.
 _LAG_FACTOR = 3
 _PROBE_INTERVAL_S = 1.0
-# A leadership transfer holds back writes, so a failed one is not repeated at once.
+# A leadership transfer delays writes, so a failed one is not retried immediately.
 _STEP_DOWN_PAUSE_S = 5.0
 _STEP_DOWN_TIMEOUT_S = 5.0
 _log = structlog.get_logger("disk")
 
 
 class _DebouncedFlag:
-    """A flag that changes only after the opposite value has been observed for some time without a break."""
+    """A flag that changes only after the opposite value has been observed continuously for some time."""
 
     def __init__(self, set_after_s: float, clear_after_s: float = _RECOVERED_FOR_S) -> None:
         self.is_set = False
@@ -50,15 +52,16 @@ class _DebouncedFlag:
         self._differs_for_s = 0.0
 
     def observe(self, value: bool) -> None:
-        """Record the result of a check. Checks are counted, so time in which the process was suspended is ignored."""
+        """Record a check result. Time is measured in checks, so it does not advance while the process is suspended."""
         self._differs_for_s = 0.0 if value == self.is_set else self._differs_for_s + _CHECK_INTERVAL_S
-        if self._differs_for_s > (self._clear_after_s if self.is_set else self._set_after_s):
+        required_s = self._clear_after_s if self.is_set else self._set_after_s
+        if self._differs_for_s > required_s:
             self.is_set = value
             self._differs_for_s = 0.0
 
 
 class DiskLatencyMonitor:
-    """Watches the writes to the Raft log in the data directory `path`. `run` must run as long as the node."""
+    """Monitors Raft log writes in the data directory `path`. `run` must keep running for the lifetime of the node."""
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class DiskLatencyMonitor:
                 self._check_disk()
 
     def get_status(self) -> DiskLatency:
-        """Return the measurements and the verdict, without touching the disk."""
+        """Return the latest measurements and whether the disk is slow or hanging. Does no disk I/O."""
         timer = self._consensus.fsync_timer
         return DiskLatency(
             path=self._path,
@@ -103,6 +106,7 @@ class DiskLatencyMonitor:
         )
 
     def _check_disk(self) -> None:
+        """Evaluate the latest write latency, and pass the result to the peers, Raft and the serving gate."""
         status = self.get_status()
         peer_latencies_ms = self._list_peer_latencies_ms()
         disk_ms = status.fsync_ms - _LAG_FACTOR * self._loop_lag.compute_mean() * 1000
@@ -113,7 +117,7 @@ class DiskLatencyMonitor:
         self._very_slow.observe(is_very_slow)
         self._hanging.observe(status.pending_ms >= self._hang_s * 1000)
 
-        # Without writes, old measurements would stand for ever. Both sides of a comparison need new ones.
+        # On an idle cluster, stale measurements would never be replaced. Both nodes of a comparison need fresh ones.
         has_slower_peer = any(is_much_slower(peer_ms, status.fsync_ms) for peer_ms in peer_latencies_ms)
         if (is_slower or is_very_slow or has_slower_peer) and self._consensus.fsync_timer.idle_s >= _PROBE_INTERVAL_S:
             self._consensus.probe_disk()
@@ -140,10 +144,10 @@ class DiskLatencyMonitor:
     def _describe_serving_obstacle(self) -> str:
         """Return why clients should read from other nodes, or an empty string."""
         if self._hanging.is_set:
-            return "its disk hangs"
+            return "its disk is not responding"
         # A backup may slow the disk of the node that it has drained, and no read may fail because of a backup.
         is_drained = get_drained_node_id(self._serving_control.lease) == self._consensus.node_id
-        # If this node leads, reads on other nodes wait for it anyway.
+        # Redirecting reads away from the leader gains nothing, because reads on other nodes wait for it anyway.
         has_faster_leader = self._slower_than_peer.is_set and not self._consensus.is_leader
         if self._delays_reads.is_set and has_faster_leader and not is_drained:
             return "its disk is slow"
@@ -162,7 +166,7 @@ def _log_change(previous: DiskLatency, current: DiskLatency) -> None:
     if (current.slow, current.hanging) == (previous.slow, previous.hanging):
         return
     if current.hanging:
-        _log.warning("disk hangs: a write does not return", path=current.path, pending_ms=current.pending_ms)
+        _log.warning("disk hangs: a write has not completed", path=current.path, pending_ms=current.pending_ms)
     elif current.slow:
         _log.warning("disk is slow", path=current.path, fsync_ms=current.fsync_ms)
     else:

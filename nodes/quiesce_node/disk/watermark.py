@@ -1,17 +1,21 @@
-"""What may still be written at each amount of free space. R is the reserve, and C what the largest compaction writes.
+"""The free space thresholds at which a node stops each kind of write.
 
-| free space below  | what stops                                                                       |
-|-------------------|----------------------------------------------------------------------------------|
-| max(R, C + R/2)   | writes of clients. They never take the space of a removed ballast file           |
-| max(R/2, C + R/4) | appends on a follower, unless they are small or it may use its reserve           |
-| C + R/4           | automatic compactions                                                            |
-| R/8               | the coordinator's writes and backups, after the ballast file has been used       |
-| R/16              | all appends. Above it, a new leader can begin its term, so that reads still work |
+As the disk fills up, the node stops the least essential writes first. R is the configured reserve, and C is the output
+size of the largest possible compaction.
 
-So a compaction that has begun can always finish. With a reserve of 0, nothing stops.
+| free space below  | what stops                                                                          |
+|-------------------|-------------------------------------------------------------------------------------|
+| max(R, C + R/2)   | client writes, which never use the space freed by deleting the ballast file         |
+| max(R/2, C + R/4) | appends on a follower, unless they are small or the follower may use its reserve    |
+| C + R/4           | automatic compactions                                                               |
+| R/8               | the coordinator's writes and backups, after the ballast file has been used          |
+| R/16              | all appends. Until then, a new leader can begin its term, which keeps reads working |
 
-A large append may not fit although the free space is above all of these. The disk then counts as full. Otherwise the
-leader would accept more writes, no follower would use its reserve, and the log would stand still before the next drop.
+This guarantees that a running compaction can always finish. A reserve of 0 disables all thresholds.
+
+A large append may not fit even though the free space is above every threshold. The disk is then treated as full.
+Otherwise the leader would keep accepting writes, no follower would use its reserve, and the log would stall before
+reaching a drop that frees space.
 """
 
 from __future__ import annotations
@@ -22,17 +26,17 @@ from collections.abc import Callable
 SMALL_APPEND_BYTES = 512
 # Disk space for each byte of a command, before compaction: Raft log, write-ahead log and table.
 _WRITE_AMPLIFICATION = 3
-# A full disk counts as full until the free space exceeds the threshold by this factor.
+# A full disk stays marked as full until the free space exceeds the threshold by this factor.
 _HYSTERESIS_FACTOR = 1.1
 
 
 def compute_floor_bytes(reserve_bytes: int) -> int:
-    """Return the free space that is left for drops, leases that end and changes of the members."""
+    """Return the free space that is kept for drops, lease expiry and membership changes."""
     return reserve_bytes // 8
 
 
 class Watermark:
-    """The free space of one disk at the last `measure_free_space`, and the bytes written since.
+    """Decides which writes fit on a disk, based on the last measurement and the bytes written since then.
 
     `measure_free` returns the free bytes and may raise OSError. All methods may run on any thread.
     """
@@ -40,13 +44,13 @@ class Watermark:
     def __init__(self, measure_free: Callable[[], int], reserve_bytes: int) -> None:
         self._measure_free = measure_free
         self.reserve = reserve_bytes
-        # The most that one compaction writes. The compactor sets it.
+        # The maximum output size of one compaction. Set by `Compactor`.
         self.compaction_bytes = 0
-        # The size that the ballast file lacks. Writes of clients must leave that space too. The compactor sets it.
+        # The space needed to recreate the ballast file, which client writes must also leave free. Set by `Compactor`.
         self.missing_ballast_bytes = 0
-        # Whether this follower may use its reserve to catch up. The monitor sets it.
+        # Whether this follower may use its reserve to catch up. Set by `FreeSpaceMonitor`.
         self.may_use_reserve = False
-        # Whether the leader has dropped a database that this follower still has. The monitor sets it.
+        # Whether the leader has dropped a database that this follower still stores. Set by `FreeSpaceMonitor`.
         self.awaits_drop = False
         # The space that the last large append needs, if it was refused and does not fit yet.
         self._refused_bytes = 0
@@ -54,17 +58,17 @@ class Watermark:
         self.pending_bytes = 0
         self._written_bytes = 0
         self.full = False
-        # If the free space cannot be measured, the disk does not count as full.
+        # Start above the threshold, so that a disk that cannot be measured is not treated as full.
         self.free = 2 * reserve_bytes
         self.measure_free_space()
 
     @property
     def write_threshold(self) -> int:
-        """The free bytes below which the writes of clients are refused."""
+        """The free bytes below which client writes are rejected."""
         needed_bytes = max(
             self.reserve, self.compaction_bytes + self.reserve // 2, self.append_threshold + self._refused_bytes
         )
-        return self.reserve and needed_bytes + self.missing_ballast_bytes
+        return needed_bytes + self.missing_ballast_bytes if self.reserve else 0
 
     @property
     def resume_threshold(self) -> float:
@@ -79,7 +83,7 @@ class Watermark:
     @property
     def compaction_threshold(self) -> int:
         """The free bytes below which no automatic compaction may begin."""
-        return self.reserve and self.compaction_bytes + self.reserve // 4
+        return self.compaction_bytes + self.reserve // 4 if self.reserve else 0
 
     @property
     def floor(self) -> int:
@@ -93,12 +97,12 @@ class Watermark:
 
     @property
     def needs_ballast(self) -> bool:
-        """Whether the node needs the space of its ballast file. A follower that keeps up saves it for a start."""
+        """Whether the ballast file should be deleted. A follower that is keeping up saves it for the next startup."""
         is_stuck = self.may_use_reserve and self.free < self.floor // 2 + self._refused_bytes
         return self.free < self.floor or is_stuck or (self.nearly_exhausted and self.awaits_drop)
 
     def is_space_low(self) -> bool:
-        """Return whether the disk is so close to refusing writes that the log must not be kept for absent nodes."""
+        """Return whether the disk is too close to full to retain the Raft log for nodes that are down."""
         return self.free < 2 * self.write_threshold
 
     def measure_free_space(self) -> None:
@@ -125,7 +129,7 @@ class Watermark:
         return not self.full and self._has_space(size_bytes, self.write_threshold)
 
     def admit_append(self, size_bytes: int) -> bool:
-        """Return whether a follower accepts a message of `size_bytes` bytes with entries. If so, count it."""
+        """Return whether a follower accepts an append message of this size. If it does, count the bytes as written."""
         uses_reserve = self.may_use_reserve or size_bytes <= SMALL_APPEND_BYTES
         accepted = self._has_space(size_bytes, self.floor // 2 if uses_reserve else self.append_threshold)
         if size_bytes > SMALL_APPEND_BYTES:
@@ -135,11 +139,11 @@ class Watermark:
         return accepted
 
     def get_state_transfer_threshold(self) -> int:
-        """Return the free bytes that a state transfer to this node must leave. It frees the old store at its end."""
+        """Return the bytes that an incoming state transfer must leave free. The old store is freed when it finishes."""
         return self.floor if self.may_use_reserve else self.reserve
 
     def _has_space(self, size_bytes: int, threshold_bytes: int) -> bool:
-        """Return whether the free space is above a threshold. One command may cross it, but not by much."""
+        """Return whether the free space is above a threshold. The command itself may undershoot it by a quarter."""
         available_bytes = self.free - (self._written_bytes + self.pending_bytes) * _WRITE_AMPLIFICATION
         remaining_bytes = available_bytes - size_bytes * _WRITE_AMPLIFICATION
         return not self.reserve or (available_bytes >= threshold_bytes and remaining_bytes >= threshold_bytes * 3 // 4)

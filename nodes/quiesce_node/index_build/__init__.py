@@ -1,8 +1,9 @@
-"""Builds an index over many existing records, while clients write.
+"""Online index builds: indexes a large number of existing records while clients keep writing.
 
-One log entry for the whole index would stall all writes. Separate builds on each node would need a second protocol for
-uniqueness. So the leader sorts a checkpoint, as in CockroachDB's backfill, and a new leader starts again.
+Building the whole index in one log entry would stall all writes, and building it separately on each node would require
+a second protocol to enforce uniqueness. Instead, the leader computes and sorts the index entries from a checkpoint, and
+replicates them in small steps, similar to CockroachDB's index backfill. A new leader restarts the build.
 
-`builder.IndexBuilder` runs in the leader, and `steps` in its child process. Neither writes to the store: the sorted
-entries go through the log.
+`builder.IndexBuilder` runs on the leader, and `steps` runs in its child process. Neither writes to the store directly,
+because the sorted entries go through the Raft log.
 """

@@ -1,7 +1,7 @@
-"""The leader's part of an index build: it has a checkpoint sorted, and proposes the result step by step.
+"""The leader's side of an index build: runs the sorter on a checkpoint, and proposes its output step by step.
 
-After any interruption, the build starts again from a new checkpoint. That is safe, because a step changes nothing if
-its entries are in the index already, or if writes have removed them.
+An interrupted build restarts from a new checkpoint. This is safe because steps are idempotent: they skip entries that
+are already in the index, and entries that writes have removed since the checkpoint.
 """
 
 from __future__ import annotations
@@ -28,22 +28,23 @@ from quiesce_node.state.databases import find_index_build
 SORTER = ChildProgram(
     "index sorter", "quiesce_node.index_build.steps:report_build_steps", BuildIndex, may_quote_records=True
 )
-# Without a limit, a sort that fills the disk would interrupt the writes of clients again and again.
+# Without a retry limit, a sort that fills the disk would keep interrupting client writes.
 MAX_FAILED_SORTS = 3
 ERROR_BACKOFF_S = 1.0
 _POLL_INTERVAL_S = 0.1
 _PROPOSE_TIMEOUT_S = 10.0
+# The sorter is considered hung if it sends no report for this long.
 _SILENCE_S = 600.0
 _log = structlog.get_logger("indexes")
 
 
 class IndexBuilder:
-    """Fills new indexes while this node leads. `run` must run as long as the node.
+    """Builds new indexes while this node is the leader. Keep `run` running for the lifetime of the node.
 
     Args:
-        directory: for the checkpoint and the files of the sort. It exists only during a build.
-        has_clients: returns whether the build must pause for clients.
-        on_damage: is called if the store is damaged. The node must stop then, so that another one builds the index.
+        directory: holds the checkpoint and the temporary sort files. It exists only during a build.
+        has_clients: returns whether clients are active, in which case the build pauses between steps.
+        on_damage: called if the store is damaged. The node must then stop, so that another node builds the index.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class IndexBuilder:
         self._directory = directory
         self._has_clients = has_clients
         self._on_damage = on_damage
-        # By database id and index id.
+        # The error message of each failed sort, by (database id, index id).
         self._sort_errors: defaultdict[tuple[int, int], list[str]] = defaultdict(list)
 
     async def run(self) -> None:
@@ -78,48 +79,58 @@ class IndexBuilder:
                     await asyncio.sleep(_POLL_INTERVAL_S)
             except (QuiesceError, ChildFailed, OSError) as error:
                 if _is_sort_failure(error):
-                    _log.warning("the sort of an index has failed", error=str(error))
+                    _log.warning("index sort failed", error=str(error))
                 else:
-                    _log.info("the build of an index is interrupted", error=str(error))
+                    _log.info("index build interrupted", error=str(error))
                 if isinstance(error, DamagedStore):
                     self._on_damage(error)
                 await asyncio.sleep(ERROR_BACKOFF_S)
 
     async def _attempt_build(self, database_id: int, index_id: int, name: str) -> None:
-        """Build an index and those that wait behind it, or end its build after too many failures."""
+        """Build this index and any others that are queued. After too many failed sorts, mark it as failed instead."""
         step = BuildIndex(database_id=database_id, index_id=index_id)
         sort_errors = self._sort_errors[database_id, index_id]
         if len(sort_errors) >= MAX_FAILED_SORTS:
-            detail = f"its sort has failed repeatedly on node {self._state.node_id}: {sort_errors[-1].rstrip('.')}"
+            last_error = sort_errors[-1].rstrip(".")
+            detail = f"sorting its entries failed repeatedly on node {self._state.node_id}: {last_error}"
             step.failure.CopyFrom(to_failure_outcome(reasons.index_not_built(index=name, detail=detail)).failure)
-        # A full disk refuses even an empty step. So the build waits for free space before it takes a checkpoint.
-        if await self._propose_step(step):
-            try:
-                await self._sort_and_propose()
-            except (QuiesceError, ChildFailed, OSError) as error:
-                if _is_sort_failure(error):
-                    sort_errors.append(str(error))
-                raise
+
+        # Even an empty step is rejected while the disk is full, so proposing one first makes the build wait for free
+        # space before it takes a checkpoint.
+        is_still_building = await self._propose_step(step)
+        if not is_still_building:
+            return
+        try:
+            await self._sort_and_propose()
+        except (QuiesceError, ChildFailed, OSError) as error:
+            if _is_sort_failure(error):
+                sort_errors.append(str(error))
+            raise
 
     async def _sort_and_propose(self) -> None:
+        """Take a checkpoint, run the sorter on it, and propose each step that the sorter reports."""
         checkpoint = self._directory / "checkpoint"
         await asyncio.to_thread(self._state.create_checkpoint, checkpoint, durable=False)
         async with run_child(SORTER, checkpoint, silence_s=_SILENCE_S) as child:
             async for step in child:
-                # The child prepares the next step while this one is applied.
+                # Acknowledge first, so that the child prepares the next step while this step is being applied.
                 child.send_order(True)
                 started_s = time.monotonic()
-                if not await self._propose_step(step) and not step.complete:
+                is_still_building = await self._propose_step(step)
+                if not is_still_building and not step.complete:
+                    # The build failed, or the index was dropped.
                     return
                 if self._has_clients():
-                    # Other commands get at least half of the time.
+                    # Pause for as long as the step took, to leave at least half of the time to other commands.
                     await asyncio.sleep(time.monotonic() - started_s)
 
     async def _propose_step(self, step: BuildIndex) -> bool:
-        """Propose a step until it is applied, because none may be missing. Return whether its build continues.
+        """Propose a step, and return whether its index is still being built afterwards.
+
+        Retries until the step is applied, because skipping it would leave the index incomplete.
 
         Raises:
-            QuiesceError: the disk is full, the cluster is demoted, or this node does not lead any more.
+            QuiesceError: the disk is full, the cluster was demoted, or this node is no longer the leader.
         """
         while True:
             try:
@@ -130,10 +141,10 @@ class IndexBuilder:
             except QuiesceError as error:
                 if is_error(error, reasons.disk_full, reasons.read_only_cluster) or not self._consensus.is_leader:
                     raise
-                _log.info("a step of an index build is repeated", error=str(error))
+                _log.info("retrying index build step", error=str(error))
                 await asyncio.sleep(ERROR_BACKOFF_S)
 
 
 def _is_sort_failure(error: Exception) -> bool:
-    """Return whether the sort itself has failed. Other errors, such as an election, only interrupt a build."""
+    """Return whether the sort itself failed. Other errors, such as a leader change, merely interrupt the build."""
     return isinstance(error, ChildFailed | DiskFailed | OSError) or is_error(error, reasons.disk_full)

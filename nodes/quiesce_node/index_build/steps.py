@@ -1,4 +1,7 @@
-"""The child process of an index build: it sorts the entries of a checkpoint, and reports them as steps for the log."""
+"""The child process of an index build: computes and sorts the index entries for the records in a checkpoint.
+
+It reports them to `IndexBuilder` as steps, which are `BuildIndex` commands that the leader proposes to the Raft log.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from quiesce_node.store.metadata import load_state
 
 
 def report_build_steps(task: Path, parent: Parent[BuildIndex]) -> None:
-    """The function of the child: report the steps of all indexes that are being built in the checkpoint `task`."""
+    """Run the child process: report the steps of every pending index build in the checkpoint directory `task`."""
     engine = Engine(task, read_only=True, strict_wal=True)
     acknowledgements = parent.iter_orders(bool)
     reader = SnapshotReader(engine)
@@ -31,7 +34,7 @@ def report_build_steps(task: Path, parent: Parent[BuildIndex]) -> None:
         for step in iter_build_steps(reader, schema, definition, task.parent):
             if step.keys or step.WhichOneof("end") or parent.is_progress_due():
                 parent.report(step)
-                # Otherwise the steps would gather in the memory of the daemon.
+                # Wait for the acknowledgement, so that steps do not pile up in the daemon's memory.
                 next(acknowledgements)
 
 
@@ -42,10 +45,13 @@ def iter_build_steps(
     directory: Path,
     step_bytes: int = BATCH_BYTES,
 ) -> Generator[BuildIndex]:
-    """Yield the steps of one build: the progress of reading, then the sorted entries, and last its end.
+    """Yield the `BuildIndex` steps that build one index from the records in a checkpoint.
+
+    While the records are being read, the steps only report progress. The following steps carry the sorted entries,
+    about `step_bytes` each. The last step marks the build as complete, or as failed if a record cannot be indexed.
 
     Raises:
-        DamagedStore, DiskFailed, OSError: the store cannot be read, or `directory` takes no temporary file.
+        DamagedStore, DiskFailed, OSError: the store cannot be read, or the sort file in `directory` cannot be written.
     """
     index = plan_index(schema.id, definition)
     record_count = 0
@@ -61,6 +67,7 @@ def iter_build_steps(
                     sorter.add_segment(index, key_prefix, page, raw)
                     record_count += count
                     yield build_step(records_read=record_count)
+
             for batch in sorter.iter_batches(index, step_bytes):
                 entry_count += len(batch)
                 yield build_step(

@@ -1,5 +1,6 @@
-"""How a node becomes a member of a cluster: with the initial members, or by joining a running cluster.
+"""Cluster membership: how a node becomes a member, and how the leader adds, promotes and removes members.
 
-Start with `bootstrap.py` or `join.py`; `addresses.py` keeps the addresses of the members up to date. Nothing here may
-change the membership itself: that is a command in the log.
+Start with `bootstrap.py` for a new cluster, `join.py` for a node that joins a running cluster, and `members.py` for
+the leader's side. `addresses.py` keeps member addresses up to date. This package must never modify the membership
+directly: every change is a command in the Raft log.
 """

@@ -1,8 +1,8 @@
-"""The addresses of the members: combines those in the configuration with the replicated membership.
+"""Reconciles the member addresses in a node's configuration with the replicated membership.
 
-The replicated membership is the authority. A configured address is preferred only if it is new in the configuration: an
-operator enters it there after moving a machine while the cluster was down. The nodes use the new addresses to reach
-each other until the cluster has replicated them. `AddressReconciler` proposes them.
+The replicated membership is authoritative. A configured address takes precedence only if the configuration was edited,
+which an operator does after moving a machine while the cluster was down. The nodes then reach each other at the new
+addresses, and `AddressReconciler` proposes these addresses until the cluster has replicated them.
 """
 
 from __future__ import annotations
@@ -30,36 +30,43 @@ from quiesce_node.state import ReplicatedState
 _log = structlog.get_logger("members")
 _POLL_INTERVAL_S = 0.2
 _PROPOSAL_TIMEOUT_S = 2.0
-# After a refusal, the next attempt fails too until an operator changes something.
+# Retry slowly after a rejection, because every attempt will fail until an operator intervenes.
 _REFUSAL_PAUSE_S = 10.0
 Addresses = Mapping[int, str]
 
 
 class AddressReconciler:
-    """Knows the addresses of the members before consensus runs, and proposes the addresses that must be replicated.
+    """Provides the member addresses before Raft starts, and later proposes any that must be replicated.
 
     Raises:
-        InvalidConfiguration: the configuration names other initial members than the data directory.
+        InvalidConfiguration: the initial members in the configuration do not match the data directory.
     """
 
     def __init__(
         self, identity: NodeIdentity, configured: Mapping[int, str], directory: Path, state: ReplicatedState
     ) -> None:
+        """Compare the `configured` addresses, by node id, with the replicated membership, and log the differences.
+
+        The membership is None until the cluster has replicated one. In that case, `run` compares them later.
+        """
         self._identity = identity
         self._configured = configured
         self._directory = directory
         self._state = state
-        membership = self._startup_membership = state.membership
-        removed = membership is not None and identity.node_id in membership.removed
-        if removed:
-            # The node stopped before enough other nodes knew of its removal. Until they know, they may need its vote.
-            _log.warning("this node was removed from the cluster; it stops when the other nodes confirm this")
-        self.initial_members = (
-            resolve_initial_members(identity, configured) if membership is None else dict(identity.members)
-        )
-        # New addresses that the cluster has not replicated yet.
-        self.new_addresses = {} if membership is None else find_new_addresses(identity, configured, membership)
-        if membership is not None and not removed and (unknown := find_unknown_members(configured, membership)):
+        membership = state.membership
+        self._startup_membership = membership
+        # Newly configured addresses that the cluster has not replicated yet.
+        self.new_addresses: dict[int, str] = {}
+        if membership is None:
+            self.initial_members = resolve_initial_members(identity, configured)
+            return
+
+        self.initial_members = dict(identity.members)
+        self.new_addresses = find_new_addresses(identity, configured, membership)
+        if identity.node_id in membership.removed:
+            # The node stopped before enough peers learned of its removal. Until they do, they may need its vote.
+            _log.warning("this node was removed from the cluster; it will stop once the other nodes confirm this")
+        elif unknown := find_unknown_members(configured, membership):
             _log.warning(
                 "the configuration lists nodes that are not members; to add them, see `quiesce nodes add --help`",
                 ids=unknown,
@@ -75,7 +82,7 @@ class AddressReconciler:
             return self.new_addresses.get(node_id) or replicated_addresses.get(node_id) or advertise
         if replicated_addresses.get(node_id, advertise) != advertise:
             _log.warning(
-                "the cluster uses another address for this node; if the node moved, run: "
+                "the cluster uses a different address for this node; if the node moved, run: "
                 f"quiesce nodes address {node_id}={advertise}",
                 advertise=advertise,
                 address=replicated_addresses[node_id],
@@ -83,7 +90,7 @@ class AddressReconciler:
         return advertise
 
     def record_removal(self) -> QuiesceError:
-        """Record durably that this node was removed, for all later starts. Return the error to stop with.
+        """Persist that this node was removed, so that it never starts again. Return the error to exit with.
 
         Raises:
             DiskFailed: the record could not be written.
@@ -93,7 +100,9 @@ class AddressReconciler:
         return reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
 
     async def run(self, consensus: Consensus, proposals: Proposer) -> None:
-        """Replicate the initial members and new addresses, until cancelled.
+        """Replicate the initial members and any newly configured addresses, then wait until cancelled.
+
+        The leader proposes these changes itself. A follower asks the leader to change the addresses.
 
         Raises:
             DiskFailed: the data directory could not be written.
@@ -105,12 +114,15 @@ class AddressReconciler:
         if self._startup_membership is None:
             self._startup_membership = membership
             self.new_addresses = find_new_addresses(self._identity, self._configured, membership)
+
         if self.new_addresses:
-            # The node may stop before it sees the move replicated. A return to the old addresses must count as new.
+            # The node may stop before it sees the change replicated. Forget the old configuration, so that reverting
+            # to it is also detected as a change.
             self._persist_configured_members({})
         for node, address in self.new_addresses.items():
             # The link tries this address if the one in the membership fails.
             consensus.peers.record_contact(node, address)
+
         while self.new_addresses:
             if consensus.is_leader:
                 await self._run_logging_errors(partial(self._propose_new_addresses, proposals))
@@ -143,7 +155,7 @@ class AddressReconciler:
         await proposals.propose(timeout_s=_PROPOSAL_TIMEOUT_S, change_addresses=Membership(nodes=nodes))
 
     async def _request_address_changes(self, leader_address: str) -> None:
-        """Ask the leader to change addresses: only the configuration of this node may have the new ones."""
+        """Ask the leader to change the addresses, because its own configuration may not contain them."""
         async with ConnectionPool(get_daemon_credentials(), cluster_id=self._identity.cluster_id) as connections:
             for node, address in self.new_addresses.items():
                 call = rpc.Node.ChangeNodeAddress(node_id=node, address=address)
@@ -164,14 +176,14 @@ def resolve_initial_members(identity: NodeIdentity, configured: Addresses) -> di
     """Return the address of each initial member, used until a membership is replicated.
 
     Raises:
-        InvalidConfiguration: the configuration names other nodes than the data directory.
+        InvalidConfiguration: the node ids in the configuration do not match the data directory.
     """
     if not configured or configured == identity.configured:
         return dict(identity.members)
     if configured.keys() != identity.members.keys():
         raise InvalidConfiguration(
-            detail=f"members: they are {format_members(configured)}, but the initial members are "
-            f"{format_members(identity.members)}; only their addresses may change here"
+            detail=f"members: {format_members(configured)} does not match the cluster's initial members, "
+            f"{format_members(identity.members)}. This setting can only change their addresses"
         )
     return dict(configured)
 
@@ -194,7 +206,7 @@ def find_unreplicated_addresses(
 ) -> dict[int, str]:
     """Return the new addresses that the cluster has not replicated yet.
 
-    If a member's address was changed in the cluster since the start, that change is preferred.
+    A member is skipped if its replicated address has changed since startup, because that change takes precedence.
     """
     startup_addresses = _map_addresses(startup_membership)
     current_addresses = _map_addresses(current_membership)

@@ -1,10 +1,10 @@
-"""The first start of a new cluster: its initial members meet before any of them takes part (docs/decisions/0017).
+"""Bootstraps a new cluster: all initial members contact each other before any of them starts Raft.
 
-A node whose data directory was lost looks like a node that starts for the first time. The two must be distinguished,
-because a node without its old directory has forgotten its votes and acknowledgements. So each initial member records
-whom it answers, and waits until every other one has answered it.
+A node that lost its data directory looks just like a node that is starting for the first time. The two must be told
+apart, because the former has forgotten its votes and acknowledgements. So each initial member records on disk which
+members it has responded to, and waits for a response from every other member (docs/decisions/0017).
 
-The members meet under the name of the cluster, and agree on its random id (docs/decisions/0086).
+During this handshake, the members identify the cluster by name, and agree on its random id (docs/decisions/0086).
 """
 
 # ruff: noqa: N802
@@ -59,35 +59,38 @@ _log = structlog.get_logger("new cluster")
 _REQUEST_TIMEOUT_S = 2.0
 _RETRY_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
-# Time for running answers to finish when the server stops.
+# How long in-flight calls may take to finish when the server stops.
 _GRACE_S = 0.5
 
 
 def check_bootstrap_config(config: NodeConfig) -> None:
-    """Check that the configuration has all values that a new node needs.
+    """Check that the configuration contains all settings that a new node needs.
 
     Raises:
         InvalidConfiguration: `members` or `cluster_name` is missing, or there are too many members.
     """
     for key, value in (("members", config.members), ("cluster_name", config.cluster_name)):
         if not value:
-            raise InvalidConfiguration(detail=f"{key}: it is missing, and {config.data} has no data of a node")
+            raise InvalidConfiguration(
+                detail=f"{key}: this setting is required, because {config.data} contains no node data"
+            )
     if len(config.members) > MAX_VOTERS:
         raise InvalidConfiguration(
-            detail=f"members: there are {len(config.members)}; a cluster has {MAX_VOTERS} voting nodes at most"
+            detail=f"members: {len(config.members)} nodes are listed, but the limit is {MAX_VOTERS} voting nodes"
         )
 
 
 def create_initial_member(config: NodeConfig, data: DataDirectory) -> NodeIdentity:
-    """Create a node of a new cluster in an empty data directory. After a crash, the next start begins again.
+    """Initialize an empty data directory for a member of a new cluster. After a crash, initialization starts over.
 
     Raises:
         InvalidConfiguration: `members` or `cluster_name` is missing.
-        DirectoryNotEmpty: the directory has other files.
+        DirectoryNotEmpty: the directory contains other files.
         DiskFailed: the disk reported an error.
     """
     check_bootstrap_config(config)
     members = dict(config.members)
+    # A single node can choose the cluster id now. Several nodes must agree on it first.
     cluster_id = generate_cluster_id() if len(members) == 1 else ""
     identity = NodeIdentity.from_lineage(config.node_id, Lineage(cluster_id, config.cluster_name), members, members)
     data.begin_initialization()
@@ -101,19 +104,19 @@ def create_initial_member(config: NodeConfig, data: DataDirectory) -> NodeIdenti
 
 
 def confirm_identity(config: NodeConfig, data: DataDirectory, identity: NodeIdentity) -> NodeIdentity:
-    """Return the identity of an existing node, after checking that the configuration means the same node.
+    """Check that the configuration matches the node in the data directory, and that it may start. Return `identity`.
 
-    The configured members are compared later, because the store knows the current members better.
+    The configured members are checked later, because the store contains more recent membership.
 
     Raises:
         NodeRemoved: the node was removed from its cluster.
-        LogRolledBack: an earlier run found that the log lacks acknowledged entries.
-        InvalidConfiguration: the configuration names another node, or another cluster at other addresses.
+        LogRolledBack: an earlier run found that acknowledged entries are missing from the log.
+        InvalidConfiguration: the configuration specifies a different node, or a different cluster and addresses.
     """
     data.finish_initialization()
     if identity.node_id != config.node_id:
         raise InvalidConfiguration(
-            detail=f"node_id: it is {config.node_id}, but {data.path} belongs to node {identity.node_id}"
+            detail=f"node_id: the value is {config.node_id}, but {data.path} belongs to node {identity.node_id}"
         )
     _check_cluster_name(config, identity)
     check_not_rolled_back(data.path)
@@ -123,18 +126,25 @@ def confirm_identity(config: NodeConfig, data: DataDirectory, identity: NodeIden
 
 
 def _check_cluster_name(config: NodeConfig, identity: NodeIdentity) -> None:
-    """The configured name is for an empty directory. Another name alone must not keep a node from starting."""
+    """Compare the configured cluster name with the stored name.
+
+    The setting is only needed to initialize an empty directory, so a mismatch alone is just a warning.
+    """
     name = identity.lineage.name
     if config.cluster_name in ("", name, identity.cluster_id):
         return
-    detail = f"cluster_name: it is {config.cluster_name}, but {config.data} belongs to cluster {name}"
+    detail = f"cluster_name: the value is {config.cluster_name}, but {config.data} belongs to cluster {name}"
     known_addresses = identity.configured or identity.members
     if any(known_addresses.get(node, address) != address for node, address in config.members.items()):
         # Probably the wrong directory. The node would move the members of its cluster to the configured addresses.
-        raise InvalidConfiguration(detail=f"{detail}, whose members have other addresses. Correct data or cluster_name")
+        raise InvalidConfiguration(
+            detail=f"{detail}, whose members have different addresses. Check the `data` and `cluster_name` settings"
+        )
     if not identity.cluster_id:
         # The other initial members would wait for this node under the configured name.
-        raise InvalidConfiguration(detail=f"{detail}, which has not started yet. To change the name, empty it")
+        raise InvalidConfiguration(
+            detail=f"{detail}, which has not started yet. To change the name, empty the data directory"
+        )
     _log.warning(f"{detail}. The cluster keeps its name")
 
 
@@ -146,17 +156,18 @@ async def agree_on_cluster_id(
     peer_server: PeerServer,
     stop: asyncio.Event,
 ) -> NodeIdentity | None:
-    """Agree with all other initial members on the cluster id. Return the identity with it, or None if stopped earlier.
+    """Agree on the cluster id with all other initial members, while rejecting client calls.
 
-    If this node took part before with another directory, the new directory is left empty, for a node with a new id.
+    Return the node's identity including the cluster id, or None if `stop` is set first.
 
     Raises:
-        DirectoryLost: this node took part in the cluster before, with another directory.
-        InvalidConfiguration: the configuration names other members than the data directory.
-        PeersUnreachable: not all members answered within the time that is required for a leader.
-        DamagedStore, DiskFailed: the record of the answers cannot be read or written.
+        DirectoryLost: this node already participated in the cluster with a different data directory. The new
+            directory is emptied, so that a node with a new id can use it.
+        InvalidConfiguration: the members in the configuration do not match the data directory.
+        PeersUnreachable: not all members responded within `require_leader_within`.
+        DamagedStore, DiskFailed: the bootstrap record cannot be read or written.
     """
-    # Use the addresses of the configuration: a wrong address may be the reason why a member has not answered.
+    # Use the configured addresses, because the operator may have corrected one since the last attempt.
     identity = replace(stored_identity, members=resolve_initial_members(stored_identity, config.members))
     bootstrap = Bootstrap(data.path, stored_identity)
     responder = BootstrapResponder(identity, bootstrap)
@@ -167,11 +178,13 @@ async def agree_on_cluster_id(
     node_pb2_grpc.add_NodeServicer_to_server(status_service, server.grpc)
     await start_rejecting_server(server, NoLeader)
     _log.info("listening, and waiting for all initial members", members=format_members(identity.members))
+
     poll_task = asyncio.ensure_future(_poll_initial_members(identity, bootstrap, config.require_leader_within))
     stop_task = asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait((poll_task, stop_task, responder.failed), return_when=asyncio.FIRST_COMPLETED)
         if responder.failed.done():
+            # Raises the responder's disk error.
             responder.failed.result()
         if not poll_task.done():
             return None
@@ -180,9 +193,8 @@ async def agree_on_cluster_id(
         _log.info("the initial members have agreed on the cluster id", cluster_id=agreed_identity.cluster_id)
         return agreed_identity
     except QuiesceError as error:
-        if not is_error(error, reasons.directory_lost):
-            raise
-        data.discard_contents()
+        if is_error(error, reasons.directory_lost):
+            data.discard_contents()
         raise
     finally:
         for task in (poll_task, stop_task, responder.failed):
@@ -192,11 +204,17 @@ async def agree_on_cluster_id(
 
 
 async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, require_within_s: float) -> None:
+    """Send bootstrap requests to the other initial members until all of them report the same cluster id.
+
+    Raises:
+        PeersUnreachable: some members are still missing after `require_within_s` seconds (0 means no limit).
+        DirectoryLost: a response shows that this node already participated with a different data directory.
+    """
     started_at = warned_at = time.monotonic()
     other_ids = sorted(identity.members.keys() - {identity.node_id})
     causes: dict[int, str] = {}
     while bootstrap.missing_members:
-        # Ask those again that have answered: the member that proposes the id may have lost its directory since.
+        # Also ask members that already responded, because the one that proposes the id may have lost its data since.
         responses = await asyncio.gather(*(_send_bootstrap_request(identity, node) for node in other_ids))
         for node, response in zip(other_ids, responses, strict=True):
             if isinstance(response, QuiesceError):
@@ -206,6 +224,7 @@ async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, re
                 bootstrap.process_response(node, response)
         if not bootstrap.missing_members:
             return
+
         now = time.monotonic()
         if require_within_s and now - started_at >= require_within_s:
             raise reasons.peers_unreachable(
@@ -237,14 +256,14 @@ def _format_missing_members(members: Mapping[int, str], bootstrap: Bootstrap) ->
 
 
 class Bootstrap:
-    """The meeting as one initial member sees it. The member may take part after every other one has named its id.
+    """One member's state in the bootstrap handshake. It may start Raft once all others report the same cluster id.
 
-    Each member first records what it answers, and then answers. It takes part only after all others have answered it.
-    So if another member takes part already, this node has answered it, and with that member's cluster id. If this
-    directory has no record of that, the answer came from another directory that was lost.
+    Each member persists a response before sending it, and starts Raft only after all other members have responded.
+    So if another member is already running Raft, this node must have sent it a response with its cluster id. If this
+    data directory has no record of that response, it came from an earlier directory that was lost.
 
-    The member with the lowest node id proposes the cluster id, and the others repeat its latest proposal. A member
-    never returns to an earlier proposal. So two members cannot end with two ids.
+    The member with the lowest node id proposes the cluster id, and the others echo its latest proposal. A member
+    never reverts to an earlier proposal, so two members cannot end up with different ids.
     """
 
     def __init__(self, directory: Path, identity: NodeIdentity) -> None:
@@ -253,27 +272,29 @@ class Bootstrap:
         self._cluster_name = identity.lineage.name
         self._proposer = min(identity.members)
         self._record = read_bootstrap_record(directory) or BootstrapRecord(frozenset())
-        # The id is written after all members have named it. The node crashed before it removed the record.
+        # The id is only stored after all members agree. If it exists, the node crashed just before removing the record.
         self._finished = bool(identity.cluster_id)
         self._cluster_id = identity.cluster_id
         if not self._cluster_id and identity.node_id == self._proposer:
             self._cluster_id = next(iter(self._record.cluster_ids), generate_cluster_id())
-        # The id that each member has named last, since this process started.
+        # The cluster id that each member last reported to this process.
         self._reported_ids: dict[int, str] = {}
-        # Answers are recorded by several threads. An answer after the end must not create the file again.
+        # Responses are recorded on worker threads. A late one must not recreate the file after bootstrap has finished.
         self._lock = threading.Lock()
 
     @property
     def missing_members(self) -> set[int]:
-        """The other members that have not named the cluster id that this node would accept."""
-        other_ids = set() if self._finished else self._identity.members.keys() - {self._identity.node_id}
+        """The other members that have not yet reported the cluster id that this node would accept."""
+        if self._finished:
+            return set()
+        other_ids = self._identity.members.keys() - {self._identity.node_id}
         return {node for node in other_ids if not self._cluster_id or self._reported_ids.get(node) != self._cluster_id}
 
     def record_and_build_response(self, caller_id: int) -> MeetResponse:
-        """Record durably what `caller_id` gets as an answer, and return it. Any thread.
+        """Persist the response to `caller_id`, then return it. May be called from any thread.
 
         Raises:
-            DiskFailed: the record could not be written. No answer may be sent.
+            DiskFailed: the record could not be written, so no response may be sent.
         """
         with self._lock:
             cluster_id = self._cluster_id
@@ -285,10 +306,10 @@ class Bootstrap:
             return MeetResponse(has_met_all=self._finished, cluster_id=cluster_id)
 
     def process_response(self, member: int, response: MeetResponse) -> None:
-        """Process the answer of another member.
+        """Record the cluster id in another member's response, and adopt it if that member is the proposer.
 
         Raises:
-            DirectoryLost: the member takes part, so this node must have answered it, from another directory.
+            DirectoryLost: the member has finished bootstrapping, but this directory has no record of responding to it.
         """
         cluster_id = response.cluster_id
         was_reported = cluster_id in self._record.cluster_ids
@@ -301,7 +322,7 @@ class Bootstrap:
             self._cluster_id = cluster_id
 
     def commit_cluster_id(self) -> NodeIdentity:
-        """Record the agreed cluster id, and return the identity with it. From now on this node takes part.
+        """Persist the agreed cluster id, and return the updated identity. The node may then start Raft.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -319,16 +340,20 @@ class Bootstrap:
 
 
 class BootstrapResponder:
-    """Answers the other initial members. It takes no part in the consensus: no vote, no acknowledgement."""
+    """Responds to the bootstrap requests of the other initial members. It never votes or acknowledges entries."""
 
     def __init__(self, identity: NodeIdentity, bootstrap: Bootstrap) -> None:
         self._identity = identity
         self._bootstrap = bootstrap
-        # Fails if the disk could not record an answer.
+        # Receives the exception if a response could not be persisted.
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
-        """Answer whether this node takes part. If it does not, the answer is recorded before it is sent."""
+        """Tell another initial member this node's cluster id, and whether this node has finished bootstrapping.
+
+        The caller must have the same cluster name and initial members. Until bootstrap finishes, each response is
+        persisted before it is sent.
+        """
         identity = self._identity
         initial_members = sorted(self._identity.members)
         caller = call.caller
@@ -342,8 +367,9 @@ class BootstrapResponder:
             raise InvalidRequest(detail=detail)
         if caller.from_node_id not in self._identity.members:
             raise InvalidRequest(
-                detail=f"node {caller.from_node_id} is not an initial member; these are {initial_members}"
+                detail=f"node {caller.from_node_id} is not one of the initial members {initial_members}"
             )
+
         try:
             return await asyncio.to_thread(self._bootstrap.record_and_build_response, caller.from_node_id)
         except DiskFailed as error:
@@ -353,9 +379,9 @@ class BootstrapResponder:
 
 
 class BootstrapNodeService(node_pb2_grpc.NodeServicer):
-    """Reports the status of this node, without a cluster id. All other calls are refused.
+    """The Node service during bootstrap. It reports a status without a cluster id, and rejects all other calls.
 
-    That includes `ListMembers`, because a client keeps the cluster id of the first answer.
+    Even `ListMembers` is rejected, because a client remembers the cluster id from the first response.
     """
 
     def __init__(self, identity: NodeIdentity, address: str, version: str) -> None:
@@ -364,7 +390,7 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
         self._version = version
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
-        """Report that the node runs and has no leader."""
+        """Report that the node is running but has no leader."""
         return node_pb2.NodeStatus(
             node_id=self._identity.node_id,
             cluster_name=self._identity.lineage.name,

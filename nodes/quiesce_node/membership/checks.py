@@ -1,4 +1,4 @@
-"""The leader's decisions on other nodes: which can be drained, get a vote, or be removed. Pure."""
+"""The safety checks that the leader runs before it drains, promotes or removes a node. They do no I/O."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, build_
 from quiesce.v1 import node_pb2
 from quiesce_node.raft import PeerProgress
 
-# A shorter lease could end during an election, before its owner knows of it.
+# A shorter lease could expire during an election, before its owner learns that it was granted.
 MIN_TTL_MS = 1_000
 MAX_TTL_MS = 24 * 3_600_000
 
 
 def check_ttl(ttl_ms: int) -> None:
-    """Check the length of a lease.
+    """Check the requested duration of a lease.
 
     Raises:
-        InvalidRequest: it is too short or too long.
+        InvalidRequest: the duration is too short or too long.
     """
     if not MIN_TTL_MS <= ttl_ms <= MAX_TTL_MS:
-        raise InvalidRequest(detail=f"ttl_ms is {ttl_ms}, not between {MIN_TTL_MS} and {MAX_TTL_MS}")
+        raise InvalidRequest(detail=f"ttl_ms is {ttl_ms}, but must be between {MIN_TTL_MS} and {MAX_TTL_MS}")
 
 
 def check_can_drain(
@@ -36,14 +36,23 @@ def check_can_drain(
     keep_serving: bool = False,
     diverged: Collection[int] = (),
 ) -> None:
-    """Check that a node can get the lease. Unless it keeps serving, also check that the cluster can spare it.
+    """Check that a lease can be granted on a node, and that the cluster can spare the node while it is drained.
 
-    `calendar_ms` is the time on the clocks of people, for the error; 0: the same as log time.
+    Args:
+        node_id: the node to drain.
+        voters: the replication progress of each voter, as the leader sees it.
+        last_index: the index of the leader's last log entry.
+        max_lag: how many entries a voter may be behind the leader.
+        lease: the cluster's current lease, if any.
+        log_time_ms: the replicated clock, which determines when a lease expires.
+        calendar_ms: the wall-clock time, used to show the expiry in the error. 0 means that it equals log time.
+        keep_serving: the node will not be drained, so the health of the voters is not checked.
+        diverged: the nodes whose stores differ from the majority.
 
     Raises:
         UnknownNode: the node is not a voter.
         LeaseInUse: another lease exists.
-        ClusterDegraded: a voter does not answer, is behind or has diverged, or no other node could serve.
+        ClusterDegraded: a voter is unreachable, lagging, repairing or diverged, or no other node could serve.
     """
     if node_id not in voters:
         raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(voters))))
@@ -52,45 +61,46 @@ def check_can_drain(
         raise build_lease_in_use_error(lease.node_id, lease.owner, lease.reason, ends_ms)
     if keep_serving:
         return
+
     if len(voters) == 1:
-        raise ClusterDegraded(detail=f"node {node_id} is the only one, so no node would serve clients")
+        raise ClusterDegraded(detail=f"node {node_id} is the only voter, so no node would be left to serve clients")
     for voter_id, voter in sorted(voters.items()):
         if voter_id != node_id and voter_id in diverged:
-            raise ClusterDegraded(detail=f"node {voter_id} has diverged and serves no reads")
+            raise ClusterDegraded(detail=f"node {voter_id} has diverged and is not serving reads")
         if voter.repairing:
             raise ClusterDegraded(detail=f"node {voter_id} is repairing its store")
         if not voter.active:
-            raise ClusterDegraded(detail=f"node {voter_id} does not answer")
+            raise ClusterDegraded(detail=f"node {voter_id} is not responding")
         lag = last_index - voter.match
         if lag > max_lag:
-            raise ClusterDegraded(detail=f"node {voter_id} is {lag} entries behind, more than {max_lag}")
+            raise ClusterDegraded(detail=f"node {voter_id} is {lag} entries behind the leader (the limit is {max_lag})")
 
 
-# A learner may lack this many entries when it gets its vote. A busy log grows by more during the change itself.
+# How many entries a learner may be behind when it is promoted. A busy log grows by more during the promotion itself.
 MAX_LEARNER_LAG = 1_000
 
 
 def check_learner_caught_up(node_id: int, learner: PeerProgress | None, last_index: int) -> None:
-    """Check that a learner has caught up, so that its vote is useful at once.
+    """Check that a learner has caught up with the leader's `last_index`, so that it is useful as a voter right away.
 
     Raises:
-        MembershipChangeRefused: it does not answer, or lacks too many entries.
+        MembershipChangeRefused: the learner is unreachable, has no store yet, or is too far behind.
     """
     match_index = learner.match if learner is not None else 0
     if learner is None or not learner.active:
         raise _build_temporary_refusal(
-            match_index, last_index, f"node {node_id} does not answer; it gets its vote when it runs"
+            match_index, last_index, f"node {node_id} is not responding; it must be running to become a voter"
         )
     if not learner.match or learner.repairing:
-        # Without a match index the node has no data. The lag says nothing then: the store may hold much more than the
-        # log.
+        # Without a match index the node has no data. Its lag is then meaningless, because the store may be much
+        # larger than the log.
         raise _build_temporary_refusal(
-            match_index, last_index, f"node {node_id} has still to get a copy of the store before it can vote"
+            match_index, last_index, f"node {node_id} must receive a copy of the store before it can vote"
         )
     lag = last_index - match_index
     if lag > MAX_LEARNER_LAG:
         raise _build_temporary_refusal(
-            match_index, last_index, f"node {node_id} has still to get {lag} entries of the log before it can vote"
+            match_index, last_index, f"node {node_id} must catch up on {lag} log entries before it can vote"
         )
 
 
@@ -102,34 +112,37 @@ def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> 
 def check_voter_removal(
     node_id: int, voters_after: Iterable[int], progress: Mapping[int, PeerProgress], *, require_spare: bool
 ) -> None:
-    """Check that a majority answers without this voter, and with `require_spare` one more node.
+    """Check that a quorum is reachable without this voter. With `require_spare`, it must survive one more failure.
 
     Raises:
-        MembershipChangeRefused: too few of the remaining voters answer.
+        MembershipChangeRefused: too few of the remaining voters are reachable.
     """
     voters = sorted(voters_after)
     unreachable = check_majority_reachable(voters, progress)
-    if require_spare and len(voters) - len(unreachable) == len(voters) // 2 + 1:
-        active = " or ".join(str(node) for node in voters if node not in unreachable)
-        remedy = f"Start or remove node {' and '.join(map(str, unreachable))}" if unreachable else "Add another node"
+    majority = len(voters) // 2 + 1
+    if require_spare and len(voters) - len(unreachable) == majority:
+        active_ids = " or ".join(str(node) for node in voters if node not in unreachable)
+        unreachable_ids = " and ".join(map(str, unreachable))
+        remedy = f"Start or remove node {unreachable_ids}" if unreachable else "Add another node"
         raise reasons.membership_change_refused(
-            detail=f"node {node_id} runs, and the cluster needs it. Without it, a failure of node {active} would stop "
-            f"all writes. {remedy} first, or pass --force"
+            detail=f"node {node_id} is running, and the cluster needs it. Without it, a failure of node {active_ids} "
+            f"would stop all writes. {remedy} first, or pass --force"
         )
 
 
 def check_majority_reachable(voters_after: Iterable[int], progress: Mapping[int, PeerProgress]) -> list[int]:
-    """Check that a majority of the future voters answers. Return those that do not.
+    """Check that a quorum will be reachable after a membership change. Return the ids of the unreachable voters.
 
     Raises:
-        MembershipChangeRefused: too few answer, so the cluster could not commit anything after the change.
+        MembershipChangeRefused: too few voters are reachable to commit anything after the change.
     """
     voters = sorted(voters_after)
     unreachable = [node for node in voters if node not in progress or not progress[node].active]
     majority = len(voters) // 2 + 1
     if len(voters) - len(unreachable) < majority:
+        unreachable_ids = ", ".join(map(str, unreachable))
         raise reasons.membership_change_refused(
-            detail=f"{len(voters)} nodes would vote. Nodes that do not answer: {', '.join(map(str, unreachable))}. "
-            f"A majority needs {majority}. Start these nodes first, or remove a node that does not answer"
+            detail=f"a quorum would need {majority} of {len(voters)} voters, but these nodes are not responding: "
+            f"{unreachable_ids}. Start these nodes first, or remove an unreachable node"
         )
     return unreachable

@@ -1,6 +1,7 @@
-"""Joins a new node to a running cluster: it waits until it is a member, and then starts with an empty store.
+"""The new node's side of joining a running cluster.
 
-Later it can ask for a vote.
+The node polls the members until it has been added as a learner. It then starts with an empty store, and receives its
+data from the leader. After that, it can ask to be promoted to a voter (`become_voter`).
 """
 
 from __future__ import annotations
@@ -33,31 +34,32 @@ _log = structlog.get_logger("join")
 
 
 def check_join_config(config: NodeConfig) -> None:
-    """Check the configuration of a node that joins.
+    """Check the configuration of a joining node.
 
     Raises:
-        InvalidConfiguration: it sets options that the cluster decides, or names no other node.
+        InvalidConfiguration: `join` conflicts with another setting, or lists only this node.
     """
     for key, is_set in (("members", bool(config.members)), ("await_restore", config.await_restore)):
         if is_set:
-            raise InvalidConfiguration(detail=f"join: it cannot be used together with {key}; remove one of them")
+            raise InvalidConfiguration(detail=f"join: cannot be used together with {key}; remove one of them")
     if set(config.join) == {to_client_address(config.advertise)}:
         raise InvalidConfiguration(
-            detail=f"join: {config.join[0]} is the address of this node; set the address of a member"
+            detail=f"join: {config.join[0]} is this node's own address; specify the address of an existing member"
         )
 
 
 def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList) -> NodeIdentity | None:
-    """Return the identity of the new node from a member's answer, or None if it must wait.
+    """Return the joining node's identity if `member_list` shows it as a new learner, or None if it must keep waiting.
 
-    Only an answer of the leader counts. It has the progress of each node, and other members may not know the change
-    yet.
+    Only the leader's list is accepted. It includes each node's replication progress, and other members may not have
+    applied the change yet.
 
     Raises:
-        WrongCluster: it is not the cluster that the configuration names.
+        WrongCluster: the list is not from the configured cluster.
         NodeRemoved: the id belonged to a member that was removed.
         NodeBelowLevel: the cluster needs a newer version of this program.
-        DirectoryLost, NodeIdTaken: a node with this id has taken part already, at this address or at another one.
+        DirectoryLost: a node with this id and address has already participated in the cluster.
+        NodeIdTaken: a node at a different address is already using this id.
         InvalidConfiguration: the node was added with a different address.
     """
     lineage = Lineage.from_member_list(member_list)
@@ -66,11 +68,15 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if config.node_id in member_list.removed_node_ids:
         raise reasons.node_removed(node_id=config.node_id, cluster_id=member_list.cluster_id)
     check_level_supported(member_list.level)
+
     members = {member.node_id: member for member in member_list.members}
     own_member = members.get(config.node_id)
-    if own_member is None or not any(member.HasField("match_index") for member in members.values()):
+    is_from_leader = any(member.HasField("match_index") for member in members.values())
+    if own_member is None or not is_from_leader:
         return None
-    if not own_member.learner or own_member.match_index:
+
+    has_participated = not own_member.learner or own_member.match_index > 0
+    if has_participated:
         if own_member.address != to_client_address(config.advertise):
             detail = f"the node at {own_member.address} is already part of the cluster"
             raise reasons.node_id_taken(node_id=config.node_id, detail=detail)
@@ -78,6 +84,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
         raise reasons.directory_lost(
             node_id=config.node_id, cluster_id=lineage.name, witness=member_list.leader_id, path=config.data
         )
+
     addresses = {
         node: parse_node_address(f"node {node}", f"{member.address}@{member.internal_port}")
         for node, member in members.items()
@@ -85,7 +92,8 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     added_address = addresses[config.node_id]
     if added_address != config.advertise:
         raise InvalidConfiguration(
-            detail=f"advertise: it is {config.advertise}, but node {config.node_id} was added at {added_address}. "
+            detail=f"advertise: the value is {config.advertise}, but node {config.node_id} was added at "
+            f"{added_address}. "
             f"Start it with --advertise {added_address}, or run: "
             f"quiesce nodes address {config.node_id}={config.advertise}"
         )
@@ -93,9 +101,10 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
 
 
 async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> NodeIdentity | None:
-    """Wait until the node is a member, then create its data directory. Return None if stopped earlier.
+    """Wait until the node has been added to the cluster, then initialize its data directory.
 
-    After a crash in between, the directory is created again. No other node relies on its content yet.
+    Return its identity, or None if `stop` is set first. After a crash, the directory is simply initialized again,
+    because no other node relies on its contents yet.
 
     Raises:
         PeersUnreachable: there was no leader within the required time.
@@ -121,8 +130,8 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
 def create_joined_node(data: DataDirectory, identity: NodeIdentity) -> None:
     """Create a node that gets all its data from the leader. Raises DirectoryNotEmpty or DiskFailed."""
     data.begin_initialization()
-    # An empty log at index 0 is older than any log of a cluster. So the leader sends a checkpoint, which also names the
-    # voters.
+    # An empty log at index 0 precedes every cluster's log. This makes the leader send a checkpoint, which also lists
+    # the voters.
     initialise_log(data.raft, index=0, term=0, voters=())
     write_identity(data.path, identity)
     data.finish_initialization()
@@ -130,6 +139,15 @@ def create_joined_node(data: DataDirectory, identity: NodeIdentity) -> None:
 
 
 async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
+    """Poll the cluster until the leader lists this node as a new learner, and return the node's identity.
+
+    Polling starts with the `join` addresses, and extends to every member that they report.
+
+    Raises:
+        InvalidConfiguration: the addresses belong to different clusters.
+        PeersUnreachable: no member reported a leader within `require_leader_within`.
+        QuiesceError: the node cannot join; see `build_identity_if_added`.
+    """
     started_at = warned_at = monotonic()
     own_address = to_client_address(config.advertise)
     addresses = [address for address in config.join if address != own_address]
@@ -147,11 +165,13 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
                 had_leader = had_leader or bool(response.leader_id)
                 if (identity := build_identity_if_added(config, response)) is not None:
                     return identity
-            # The leader may be a member that the configuration does not name.
+
+            # The leader may be a member that is not listed in the configuration.
             member_addresses = (member.address for response in responses for member in response.members)
             addresses = [
                 address for address in dict.fromkeys([*config.join, *member_addresses]) if address != own_address
             ]
+
             now = monotonic()
             if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
                 raise reasons.peers_unreachable(
@@ -166,7 +186,7 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
 async def fetch_member_lists(
     connections: ConnectionPool, addresses: Iterable[str]
 ) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
-    """Ask all addresses at once. Return the answers, and the errors of the nodes that gave none."""
+    """Request the member list from all addresses concurrently. Return the responses and the errors."""
 
     async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:
@@ -180,7 +200,7 @@ async def fetch_member_lists(
 
 
 async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
-    """Ask the leader for a vote until this node has one."""
+    """Keep asking the leader to promote this node until it is a voter."""
     warned_at = time.monotonic()
     async with DaemonClient(list(addresses)) as client:
         while not is_voter(node_id, state):
@@ -194,7 +214,7 @@ async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable
 
 
 def is_voter(node_id: int, state: ReplicatedState) -> bool:
-    """Return whether a node is a voter, as far as this node knows. Any thread."""
+    """Return whether a node is a voter in the locally applied membership. May be called from any thread."""
     replicated_membership = state.membership
     return replicated_membership is not None and node_id in membership.list_voter_ids(replicated_membership)
 
@@ -202,9 +222,9 @@ def is_voter(node_id: int, state: ReplicatedState) -> bool:
 def _describe_wait_reason(
     config: NodeConfig, responses: list[node_pb2.MemberList], errors: list[QuiesceError]
 ) -> dict[str, str]:
-    """Return log fields that explain what the node waits for."""
+    """Return log fields that explain what the node is waiting for."""
     if not responses:
-        return {"until": "a member answers", "error": str(errors[0]) if errors else "none was asked"}
+        return {"until": "a member responds", "error": str(errors[0]) if errors else "no member was contacted"}
     if not any(response.leader_id for response in responses):
         return {"until": "the cluster has a leader"}
     return {"until": f"the node is added: quiesce nodes add {config.node_id}={config.advertise}"}

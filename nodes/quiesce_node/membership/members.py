@@ -1,4 +1,8 @@
-"""Lists and changes the members of the cluster. The leader checks each change before it proposes it."""
+"""Lists, adds, promotes and removes cluster members on behalf of the Node service. Runs on the event loop.
+
+The leader validates each change before proposing it, because a change that leaves no reachable quorum cannot be
+undone. `membership.apply_change` only computes the resulting membership, so it also serves as a dry run.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ _log = structlog.get_logger("members")
 
 
 class ClusterMembers:
-    """The members as this node knows them. Only the leader can change them."""
+    """This node's view of the cluster members. Only the leader can change them."""
 
     def __init__(
         self,
@@ -56,31 +60,12 @@ class ClusterMembers:
         self._leadership = leadership
 
     def build_member_list(self) -> node_pb2.MemberList:
-        """Return the members of the cluster. The leader adds the progress of each."""
+        """Return the members, along with the cluster's identity, lineage, level and role as primary or standby."""
         current = self._state.membership
-        addresses = self._consensus.peers.members
-        progress = self._leadership.get_member_progress()
-        if current is None:
-            learners = set[int]()
-            ids = sorted(addresses)
-        else:
-            learners = set(membership.list_learner_ids(current))
-            ids = [node.node_id for node in current.nodes]
-            # Consensus learns of a new member a moment after the state. A joining node needs its address at once.
-            addresses = {node.node_id: node.address for node in current.nodes} | dict(addresses)
-        members = []
-        for node in ids:
-            member = build_member_message(node, addresses[node])
-            member.learner = node in learners
-            if node in progress:
-                member.match_index, member.active = progress[node].match, progress[node].active
-            if node == self._node_id:
-                member.backup_priority = self._backup_priority
-                member.nobackup = self._nobackup
-            members.append(member)
+        members = self._build_members(current)
         store_state = self._state.store.state
         replication = store_state.replication
-        # The identity of the node says only where a standby began.
+        # The stored lineage only records where a standby started, so advance it to the standby's current position.
         lineage = self._lineage.advance_ancestor(replication)
         may_replace_source = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
         return node_pb2.MemberList(
@@ -100,8 +85,37 @@ class ClusterMembers:
             applied_index=store_state.applied[0],
         )
 
+    def _build_members(self, current: Membership | None) -> list[node_pb2.Member]:
+        """Describe each member. Replication progress is only included on the leader.
+
+        `current` is None until a membership has been replicated. The initial members are used in that case.
+        """
+        addresses = self._consensus.peers.members
+        progress = self._leadership.get_member_progress()
+        if current is None:
+            learners = set[int]()
+            node_ids = sorted(addresses)
+        else:
+            learners = set(membership.list_learner_ids(current))
+            node_ids = [node.node_id for node in current.nodes]
+            # `peers` learns of a new member slightly later than the state, but a joining node needs its address now.
+            addresses = {node.node_id: node.address for node in current.nodes} | dict(addresses)
+
+        members = []
+        for node in node_ids:
+            member = build_member_message(node, addresses[node])
+            member.learner = node in learners
+            if node in progress:
+                member.match_index = progress[node].match
+                member.active = progress[node].active
+            if node == self._node_id:
+                member.backup_priority = self._backup_priority
+                member.nobackup = self._nobackup
+            members.append(member)
+        return members
+
     async def add(self, request: node_pb2.AddNodeRequest, timeout_s: float) -> node_pb2.MemberList:
-        """Add a learner. Without an id, it gets a new one, and replaces a dead member that has its address.
+        """Add a learner. If the request has no node id, assign one, and replace any dead member at the same address.
 
         Raises:
             NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
@@ -116,16 +130,19 @@ class ClusterMembers:
         return self.build_member_list()
 
     async def _add_without_id(self, address: str, timeout_s: float) -> node_pb2.MemberList:
-        """Add a node that has no data. After a crash between the two changes, the next call only adds it."""
+        """Add an empty node under an unused id, after removing any dead member at the same address.
+
+        After a crash between the two changes, a retry only has to add the node.
+        """
         current = self._state.membership
         for old_node in current.nodes if current is not None else ():
             if to_client_address(old_node.address) == to_client_address(address):
-                await self._check_replacement(old_node.node_id, "Stop it, or give the new node another address")
+                await self._check_replacement(old_node.node_id, "Stop it, or use a different address for the new node")
                 progress = self._leadership.get_member_progress().get(old_node.node_id)
                 if old_node.learner and progress is not None and not progress.match:
-                    # An earlier call has added it, and it has not started yet.
+                    # An earlier call already added this node, and it has not started yet.
                     return self.build_member_list()
-                # Without a dead voter, the others need no more votes than before.
+                # Removing a dead voter is safe, because the remaining voters need no more votes than before.
                 await self._propose_membership_change(MembershipChange(remove=old_node.node_id), timeout_s)
         new_node = Membership.Node(
             node_id=membership.find_unused_node_id(self._state.membership), address=address, learner=True
@@ -133,7 +150,7 @@ class ClusterMembers:
         return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
 
     async def replace_node(self, request: node_pb2.ReplaceNodeRequest, timeout_s: float) -> node_pb2.MemberList:
-        """Remove a dead node, and add its successor as a learner. The next call finishes an interrupted one.
+        """Remove a dead node, and add its successor as a learner. A retry completes an interrupted replacement.
 
         Raises:
             NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
@@ -153,7 +170,7 @@ class ClusterMembers:
         return self.build_member_list()
 
     async def promote(self, node_id: int, timeout_s: float) -> node_pb2.MemberList:
-        """Turn a learner that has caught up into a voter. A voter stays as it is.
+        """Promote a learner that has caught up to a voter. Do nothing if the node is already a voter.
 
         Raises:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
@@ -167,13 +184,17 @@ class ClusterMembers:
             check_majority_reachable(self._list_voters_after(change), progress)
 
         with self._succeed_if_done(lambda current: node_id in membership.list_voter_ids(current)):
+            # A dry run, which raises if the change is invalid.
             membership.apply_change(self._state.membership, change)
             await self._retry_check(check_promotable)
             await self._propose_membership_change(change, timeout_s)
         return self.build_member_list()
 
     async def remove(self, node_id: int, timeout_s: float, *, force: bool = False) -> node_pb2.MemberList:
-        """Remove a node. A node that was already removed is no error. A leader hands over leadership and refuses.
+        """Remove a node. Do nothing if it was already removed.
+
+        The leader does not remove itself. It transfers leadership and raises NotLeader, so that the caller retries
+        on the new leader. `force` allows removing a running voter even if one more failure would then stop writes.
 
         Raises:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
@@ -183,6 +204,7 @@ class ClusterMembers:
         change = MembershipChange(remove=node_id)
         before = self._state.membership
         with self._succeed_if_done(lambda current: node_id in current.removed):
+            # A dry run, which raises if the change is invalid.
             membership.apply_change(before, change)
             if before is not None and node_id in membership.list_voter_ids(before):
                 await self._check_removal(change, force=force)
@@ -205,7 +227,7 @@ class ClusterMembers:
         return self.build_member_list()
 
     async def hold_level(self, request: node_pb2.HoldLevelRequest, timeout_s: float) -> node_pb2.ClusterLevel:
-        """Hold the level of the cluster, or let it rise again.
+        """Hold the cluster level at its current value, or release the hold.
 
         Raises:
             NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
@@ -214,7 +236,7 @@ class ClusterMembers:
         return self._state.level
 
     async def raise_level_when_supported(self) -> None:
-        """Raise the level of the cluster as soon as all members support it, while this node is the leader."""
+        """While this node is the leader, raise the cluster level as soon as all members support a higher one."""
         while True:
             current = self._state.membership
             current_level = self._state.level
@@ -228,16 +250,16 @@ class ClusterMembers:
     async def _raise_level(self, level: node_pb2.ClusterLevel) -> None:
         try:
             await self._proposals.propose(timeout_s=_TIMEOUT_S, raise_level=level)
-            _log.info("the level of the cluster has risen", to=level.level)
+            _log.info("raised the cluster level", to=level.level)
         except QuiesceError as error:
-            _log.info("the level of the cluster has not risen yet", error=str(error))
+            _log.info("could not raise the cluster level yet", error=str(error))
 
     @contextmanager
     def _succeed_if_done(self, is_done: Callable[[Membership], bool]) -> Iterator[None]:
-        """Suppress the refusal of a change if the membership shows that another call has made the same change.
+        """Make a change idempotent: suppress its error if `is_done` shows that another call already made the change.
 
-        The other call is an earlier attempt whose answer was lost, or comes from the node itself. It can take effect
-        at any moment, because another thread applies the log. A check before the change would therefore be a race.
+        The other call may be an earlier attempt whose response was lost, or may come from the affected node. It can
+        take effect at any moment, because the log is applied on another thread. Checking beforehand would be a race.
         """
         try:
             yield
@@ -247,7 +269,7 @@ class ClusterMembers:
                 raise
 
     async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
-        # Check this first, so that a change that the state machine would refuse does not get into the log.
+        # A dry run keeps changes that the state machine would reject out of the log.
         membership.apply_change(self._state.membership, change)
         raise_on_failure(await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s))
         kind = str(change.WhichOneof("change"))
@@ -255,18 +277,18 @@ class ClusterMembers:
         return self.build_member_list()
 
     def _list_voters_after(self, change: MembershipChange) -> list[int]:
-        """Return the future voters. Call it for each check, because another change may end while this one waits."""
+        """Return the voters after `change`. Do not cache the result, because another change may complete meanwhile."""
         return membership.list_voter_ids(membership.apply_change(self._state.membership, change))
 
     async def _check_removal(self, change: MembershipChange, *, force: bool) -> None:
-        """Check that the cluster can do without a voter.
+        """Check that a voter can be removed safely. Unless it is dead or `force` is set, a spare voter must remain.
 
         Raises:
-            MembershipChangeRefused: too few of the remaining voters answer.
+            MembershipChangeRefused: too few of the remaining voters are reachable.
         """
 
         def check_removable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
-            # Only the whole wait proves that a node is dead.
+            # A node is only considered dead if it stays silent until the last attempt.
             dead = is_last_attempt and not (change.remove in progress and progress[change.remove].active)
             check_voter_removal(
                 change.remove, self._list_voters_after(change), progress, require_spare=not (dead or force)
@@ -275,10 +297,11 @@ class ClusterMembers:
         await self._retry_check(check_removable)
 
     async def _check_replacement(self, node_id: int, remedy_if_running: str) -> None:
-        """Check that a member is dead, and that the cluster can do without it.
+        """Check that a member can be replaced: it must be dead, and a quorum must be reachable without it.
 
         Raises:
-            MembershipChangeRefused: it answers, too few of the remaining voters do, or this node has wrong data.
+            MembershipChangeRefused: the member is still running, too few other voters are reachable, or this
+                leader's store has diverged.
         """
         change = MembershipChange(remove=node_id)
         address = self._consensus.peers.members.get(node_id)
@@ -289,18 +312,20 @@ class ClusterMembers:
             )
 
         def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
-            # Only the whole wait proves that a node is dead.
+            # A node is only considered dead if it stays silent until the last attempt.
             if not is_last_attempt or (node_id in progress and progress[node_id].active):
-                raise reasons.membership_change_refused(detail=f"node {node_id} runs at {address}. {remedy_if_running}")
+                raise reasons.membership_change_refused(
+                    detail=f"node {node_id} is still running at {address}. {remedy_if_running}"
+                )
             check_voter_removal(node_id, self._list_voters_after(change), progress, require_spare=False)
 
         await self._retry_check(check_replaceable)
 
     async def _transfer_leadership(self, timeout_s: float) -> None:
-        """Hand over leadership, because the next leader must remove this node.
+        """Transfer leadership so that the next leader can remove this node. Always raises.
 
         Raises:
-            NotLeader: another node is the leader now. The error names it.
+            NotLeader: the transfer succeeded. The error identifies the new leader.
             MembershipChangeRefused: no other node can lead.
             DeadlineExceeded: no other node took over in time. The call may be repeated.
         """
@@ -312,13 +337,15 @@ class ClusterMembers:
         raise self._consensus.build_not_leader_error()
 
     async def _retry_check(self, check: Callable[[Mapping[int, PeerProgress], bool], None]) -> None:
-        """Repeat a check for up to _TIMEOUT_S, until it succeeds. Only nodes that send a message from now on count.
+        """Retry a membership check until it passes, for up to _TIMEOUT_S. If it never does, raise its last error.
 
-        A node that has just died still counts as active for up to an election timeout. That is too long for a change
-        that cannot be undone. Also, a new leader must first hear from the other nodes.
+        The check only sees a node as active if the node has sent a message since this call began. Normally a dead
+        node appears active for up to an election timeout, which is too stale for an irreversible change. Retrying
+        also gives a new leader time to hear from the other nodes.
 
         Args:
-            check: called with the nodes, and with whether this is the last attempt.
+            check: called with each member's progress, and with whether this is the last attempt. It raises
+                MembershipChangeRefused to fail.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _TIMEOUT_S
@@ -340,7 +367,7 @@ class ClusterMembers:
 
 
 def build_member_message(node_id: int, address: str) -> node_pb2.Member:
-    """Return a member as clients get it, with the two parts of its address."""
+    """Build a Member message, splitting `address` into the client address and the internal port."""
     _, internal_port = split_address(to_internal_address(address))
     return node_pb2.Member(node_id=node_id, address=to_client_address(address), internal_port=internal_port)
 
@@ -352,7 +379,7 @@ def check_drainable(node_id: int, current_membership: Membership | None) -> None
         InvalidRequest: the node is a learner.
     """
     if current_membership is not None and node_id in membership.list_learner_ids(current_membership):
-        raise InvalidRequest(detail=f"node {node_id} has no vote yet; only voting nodes can be drained")
+        raise InvalidRequest(detail=f"node {node_id} is still a learner; only voting nodes can be drained")
 
 
 def _build_ancestor_message(ancestor: Ancestor) -> node_pb2.ClusterAncestor:

@@ -1,9 +1,11 @@
-"""The daemon's part of `quiesce nodes replace`: a node that cannot continue waits, and then becomes its own successor.
+"""The daemon's side of `quiesce nodes replace`.
 
-The command talks only to the leader, because a node without data knows no users. The waiting daemon polls the members,
-and changes nothing until the cluster has removed its old id. See docs/decisions/0192.
+A node whose data is lost or beyond repair waits to be replaced. It then rejoins as its own successor: an empty node
+with a new id at the same address. The command only talks to the leader, because a node without data cannot
+authenticate users. The waiting daemon polls the members, and changes nothing until the cluster has removed its old id.
+See docs/decisions/0192.
 
-The process restarts itself before and after the wait. So no thread, port or open file of the failed node remains.
+The process restarts itself before and after waiting, so that the failed node leaves no threads, ports or open files.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ from quiesce_node.data_directory import DataDirectory, NodeIdentity, read_intact
 from quiesce_node.membership.join import build_identity_if_added, create_joined_node, fetch_member_lists
 from quiesce_node.serving.calls import start_rejecting_server
 
-# It carries the cause across the restart. Unlike a file, it lets the next start try the data again, for example after
-# an operator has mounted the right disk.
+# This environment variable carries the cause across the restart. Unlike a file, it does not outlive the process, so a
+# later start tries the data again, for example after an operator has mounted the right disk.
 _CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
 _CAUSES = (DamagedStore, reasons.damaged_log, reasons.log_rolled_back, reasons.directory_lost)
 _POLL_INTERVAL_S = 0.5
@@ -49,12 +51,12 @@ def adopt_successor_id(config: NodeConfig) -> NodeConfig:
         return config
     if not is_same_or_successor(identity.node_id, config.node_id):
         return config
-    # The initial members do not include the successor, so they only say where to find the cluster.
+    # The successor is not one of the initial members, so their addresses are only used to find the cluster.
     return replace(config, node_id=identity.node_id, members={}, join=_list_peer_addresses(config), promote=True)
 
 
 def can_await_replacement(config: NodeConfig, error: BaseException) -> bool:
-    """Return whether a replacement is the remedy for an error, and the node knows other members that could make it."""
+    """Return whether the node should wait to be replaced after `error`, which requires a known peer to poll."""
     return is_error(error, *_CAUSES) and not config.exit_if_lost and bool(_list_peer_addresses(config))
 
 
@@ -72,7 +74,10 @@ def restart_to_await_replacement(cause: QuiesceError) -> NoReturn:
 
 
 def restart_after_fatal_error(config: NodeConfig, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-    """Restart for a replacement, from any thread. If this returns, the caller must end the process."""
+    """Restart to await replacement, if that can fix `error`. If this function returns, the caller must exit.
+
+    May be called from any thread. The restart itself always happens on the main thread.
+    """
     if not isinstance(error, QuiesceError) or not can_await_replacement(config, error):
         return
     if threading.current_thread() is threading.main_thread():
@@ -88,13 +93,16 @@ def take_replacement_cause() -> QuiesceError | None:
 
 
 async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: RpcServer, cause: QuiesceError) -> None:
-    """Refuse all calls with the cause until the node is replaced, and create its successor. The caller then restarts.
+    """Reject all calls until an operator replaces this node, then prepare the data directory for its successor.
+
+    The old data is moved aside. If the whole cluster turns out to need a restore, the directory is left unchanged.
+    In both cases, the caller must then restart the process.
 
     Raises:
         DiskFailed, NodeBelowLevel: the successor cannot be created.
     """
     _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
-    # Callers cannot be authenticated here. So they get only the name of the cause, and the log has the details.
+    # Callers cannot be authenticated here, so they only get the name of the error. The details are in the log.
     await start_rejecting_server(
         server, lambda: reasons.awaiting_replacement(address=config.advertise, cause=cause.name)
     )
@@ -105,13 +113,16 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     if identity is None:
         return
     if (old_data := data.set_aside_contents(identity.node_id)) is not None:
-        _log.warning("the old data is set aside; delete it when the new node votes", path=str(old_data))
+        _log.warning("the old data was moved aside; delete it once the new node is a voter", path=str(old_data))
     hit_failpoint("node.replace.set_aside")
     create_joined_node(data, identity)
 
 
 async def wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeIdentity | None:
-    """Return the identity of the successor. With `may_restore`, return None if the whole cluster needs a restore."""
+    """Poll the members until this node's successor has been added, and return the successor's identity.
+
+    With `may_restore`, return None if no member has data and at least one is waiting for a restore.
+    """
     addresses = set(_list_peer_addresses(config))
     async with ConnectionPool(get_daemon_credentials()) as connections:
         while True:
@@ -134,13 +145,13 @@ def _build_successor_identity(config: NodeConfig, member_list: MemberList) -> No
         return build_identity_if_added(replace(config, node_id=successor_id, cluster_name=""), member_list)
     except QuiesceError as error:
         if is_error(error, reasons.directory_lost):
-            # That successor has already taken part. It is the node that has lost its data, and needs a successor too.
+            # This successor is from an earlier replacement. It is the node that lost its data, so wait for the next.
             return None
         raise
 
 
 def _find_successor_id(config: NodeConfig, member_list: MemberList) -> int | None:
-    """Return the id of the node that replaces this one at its address, if the answer is from this node's cluster."""
+    """Return the id of this node's latest successor at the same address, or None. Other clusters are ignored."""
     identity = _find_identity(config)
     if identity is not None and identity.cluster_id:
         is_own_cluster = identity.cluster_id == member_list.cluster_id

@@ -1,6 +1,10 @@
-"""Checks the data directory of a stopped node. Damage in one part does not prevent the check of the others.
+"""Implements `quiesce nodes check`, which verifies the data directory of a stopped node without modifying it.
 
-On request, the check also computes what a snapshot of the store would contain: its content id, records and links.
+Damage is collected as findings instead of being raised, so that one damaged part does not prevent checking the others.
+`check_files.py` verifies the files, and `check_content.py` the consistency of the stored data.
+
+Optionally, the check also computes the store's "extent": the content id, record counts and link counts that a snapshot
+of the store would have.
 """
 
 from __future__ import annotations
@@ -41,13 +45,13 @@ from quiesce_node.worker.walk import compute_store_content_id
 
 # Counters and pages must be read before the records that are compared with them, and records before index entries.
 _FAMILY_ORDER = (META, PAGES, RECORDS, INDEXES)
-# Called with the number of further units done, and the total or None.
+# Called with the number of items processed since the last call, and the total if it is known.
 Progress = Callable[[int, int | None], None]
 
 
 @dataclass(slots=True)
 class DirectoryCheckResult:
-    """The results of a check. A part that could not be read keeps its initial value."""
+    """The results of a check. Fields keep their defaults if the corresponding data could not be read."""
 
     path: Path
     deep: bool
@@ -55,11 +59,11 @@ class DirectoryCheckResult:
     log: LogCheckResult = field(default_factory=LogCheckResult)
     files: TableFileStats = field(default_factory=TableFileStats)
     content: ContentCounts = field(default_factory=ContentCounts)
-    # None: no entry was ever applied, or the store cannot be read.
+    # The (index, term) of the last applied entry. None if no entry was ever applied, or the store is unreadable.
     applied: tuple[int, int] | None = None
     membership: Membership | None = None
     checkpoints: list[int] = field(default_factory=list)
-    # None: not requested, or the store cannot be read.
+    # None if it was not requested, or the store is unreadable.
     extent: Extent | None = None
     findings: Findings = field(default_factory=Findings)
 
@@ -67,13 +71,10 @@ class DirectoryCheckResult:
 def check_data_directory(
     data: DataDirectory, *, deep: bool, progress: Progress, extent: bool = False
 ) -> DirectoryCheckResult:
-    """Check the directory of a stopped node. The caller holds its lock.
+    """Check a stopped node's identity, Raft log, store and checkpoints. The caller must hold the directory lock.
 
-    Without `deep`, the records and indexes of the store are not read. With `extent`, the result includes what a
-    snapshot would contain.
-
-    Raises:
-        FileUnusable: the directory holds no node.
+    With `deep`, also read and cross-check all records and indexes. With `extent`, also compute the content id and the
+    counts that a snapshot would have. Problems, including a missing identity, are returned in `result.findings`.
     """
     result = DirectoryCheckResult(data.path, deep)
     findings = result.findings
@@ -84,11 +85,12 @@ def check_data_directory(
         read_bootstrap_record(data.path)
         check_not_rolled_back(data.path)
     if data.damage_marker.exists():
-        findings.add_note(f"{data.damage_marker}: the node has found damage, and does not open its store again")
+        findings.add_note(f"{data.damage_marker}: the node detected damage and will not open this store again")
     try:
         data.read_log_position()
     except MalformedObject as error:
         findings.add(data.path / "log_position", str(error))
+
     result.log, recovered = check_raft_log(data.raft, findings)
     try:
         state = _check_store(data, result, progress)
@@ -107,6 +109,7 @@ def check_data_directory(
 
 
 def _check_store(data: DataDirectory, result: DirectoryCheckResult, progress: Progress) -> StoreState | None:
+    """Check the current store's files and contents. Return its state, or None if it is unreadable."""
     findings = result.findings
     directory = None
     with findings.collect_errors(data.store):
@@ -116,11 +119,11 @@ def _check_store(data: DataDirectory, result: DirectoryCheckResult, progress: Pr
         return None if findings.count else StoreState()
     for other in sorted(data.store.iterdir()):
         if other.is_dir() and other != directory:
-            findings.add_note(f"{other}: what a crash left; the next start removes it")
+            findings.add_note(f"{other}: left over from a crash; it will be removed at the next start")
     result.files = check_store_files(directory, findings)
     with findings.collect_errors(directory):
-        check_wal(directory, findings, whole=False)
-    state = _check_store_content(directory, result, result.content, whole=False, progress=progress)
+        check_wal(directory, findings, strict_wal=False)
+    state = _check_store_content(directory, result, result.content, strict_wal=False, progress=progress)
     if state is not None:
         result.applied = state.applied
         result.membership = state.membership
@@ -128,16 +131,20 @@ def _check_store(data: DataDirectory, result: DirectoryCheckResult, progress: Pr
 
 
 def _check_store_content(
-    directory: Path, result: DirectoryCheckResult, counts: ContentCounts, *, whole: bool, progress: Progress
+    directory: Path, result: DirectoryCheckResult, counts: ContentCounts, *, strict_wal: bool, progress: Progress
 ) -> StoreState | None:
-    """Check the contents of a store. Return its state, or None if it cannot be read."""
+    """Open a store or checkpoint and load its state. In a deep check, also verify all of its contents.
+
+    Damage is added to `result.findings`, and the numbers of checked items to `counts`. With `strict_wal`, a truncated
+    write-ahead log counts as damage. Return the state, or None if it is unreadable.
+    """
     count_before = result.findings.count
     try:
-        with open_read_only_mirror(directory, whole=whole) as engine:
+        with open_read_only_mirror(directory, strict_wal=strict_wal) as engine:
             try:
                 state = load_state(engine)
             except (DamagedStore, DiskFailed):
-                # The other column families can still be read.
+                # Cross-checks need the state, but scanning can still locate the damaged files.
                 for family in (SCHEMA, CHANGES, *_FAMILY_ORDER):
                     _scan_for_damage(engine, family, directory, result.findings)
                 raise
@@ -146,7 +153,7 @@ def _check_store_content(
                 _scan_for_damage(engine, CHANGES, directory, result.findings)
             return state
     except QuiesceError as error:
-        # Most problems that keep RocksDB from opening the store are already in the findings. Do not add them again.
+        # Avoid duplicates: most problems that prevent RocksDB from opening the store were already reported.
         if result.findings.count == count_before and not has_manifest_damage(result.findings, directory):
             add_rocksdb_finding(result.findings, directory, error.fields.get("detail", str(error)))
         return None
@@ -160,13 +167,18 @@ def _check_column_families(
     counts: ContentCounts,
     progress: Progress,
 ) -> None:
+    """Cross-check the column families in dependency order, and add the numbers of checked items to `counts`.
+
+    Each family is checked against the earlier ones. Once a family is unreadable, the remaining families are therefore
+    only scanned for damaged files.
+    """
     total = engine.estimate_key_count(RECORDS) + engine.estimate_key_count(INDEXES)
     content = ContentCheck(engine, state, str(directory), result.findings, lambda done: progress(done, total))
     broken_family = ""
     for family in _FAMILY_ORDER:
         if broken_family:
             result.findings.add_note(
-                f"{directory}: {family} were not held against {broken_family}, which cannot be read"
+                f"{directory}: {family} were not checked against {broken_family}, which cannot be read"
             )
             with result.findings.collect_errors(directory):
                 _scan_for_damage(engine, family, directory, result.findings)
@@ -176,11 +188,13 @@ def _check_column_families(
         except (DamagedStore, DiskFailed) as error:
             broken_family = family
             report_damaged_tables(directory, engine, family, result.findings, error)
+
     for name in counts.__slots__:
         setattr(counts, name, getattr(counts, name) + getattr(content.counts, name))
 
 
 def _scan_for_damage(engine: Engine, family: str, directory: Path, findings: Findings) -> None:
+    """Read an entire column family, so that RocksDB verifies its checksums, and report any damaged tables."""
     try:
         for _ in engine.scan(family, b"", b"\xff" * 18):
             pass
@@ -189,29 +203,26 @@ def _scan_for_damage(engine: Engine, family: str, directory: Path, findings: Fin
 
 
 def _check_checkpoints(data: DataDirectory, result: DirectoryCheckResult, progress: Progress) -> None:
-    # After a power failure, a checkpoint may be incomplete. No backup uses it then.
+    # Skip checkpoints that no backup would use, because they may be incomplete after a power failure.
     result.checkpoints = [epoch for epoch in data.list_checkpoint_epochs() if data.find_checkpoint(epoch) is not None]
     for epoch in result.checkpoints:
         directory = data.checkpoints / str(epoch)
         check_store_files(directory, result.findings)
         with result.findings.collect_errors(directory):
-            check_wal(directory, result.findings, whole=True)
-        # Not counted: these are older states of the same records.
-        _check_store_content(directory, result, ContentCounts(), whole=True, progress=progress)
+            check_wal(directory, result.findings, strict_wal=True)
+        # Discard the counts, because a checkpoint contains older versions of the same records.
+        _check_store_content(directory, result, ContentCounts(), strict_wal=True, progress=progress)
 
 
 def _report_leftover_files(data: DataDirectory, findings: Findings) -> None:
-    for name, description in (
-        ("incoming", "of checkpoints on their way here"),
-        ("outgoing", "of checkpoints for others"),
-    ):
-        directory = data.raft / name
+    for direction in ("incoming", "outgoing"):
+        directory = data.raft / direction
         files = [path for path in directory.rglob("*") if path.is_file()] if directory.exists() else []
         if files:
-            findings.add_note(f"{directory}: {len(files)} files {description}; not examined")
+            findings.add_note(f"{directory}: {len(files)} files of {direction} state transfers were not checked")
     for path in sorted(data.path.rglob("*.part")):
         if data.raft / "incoming" not in path.parents:
-            findings.add_note(f"{path}: what a crash left; it means nothing")
+            findings.add_note(f"{path}: left over from a crash; it is harmless")
 
 
 def _check_log_matches_store(recovered: RecoveredLog, state: StoreState, store: Path, findings: Findings) -> None:
@@ -220,14 +231,16 @@ def _check_log_matches_store(recovered: RecoveredLog, state: StoreState, store: 
     with findings.collect_errors(store):
         index = align_log_with_store(recovered, state.applied, str(store))
         if index > last.index:
-            findings.add_note(f"{store}: it is at index {index}, ahead of the log: a checkpoint was being installed")
+            findings.add_note(
+                f"{store}: the store is at index {index}, ahead of the log, because a checkpoint was being installed"
+            )
         elif index < hard_state.commit:
-            findings.add_note(f"{store}: it is at index {index}; the next start applies the log from there")
+            findings.add_note(f"{store}: the store is at index {index}; the next start applies the log from there")
 
 
 @dataclass(slots=True)
 class DatabaseExtent:
-    """The size of a database. `links` lead to existing records, `dangling_links` do not."""
+    """The record and link counts of a database. `links` point to existing records, and `dangling_links` do not."""
 
     name: str
     records: int = 0
@@ -237,26 +250,26 @@ class DatabaseExtent:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """What a snapshot of all databases would contain."""
+    """The content id and the counts that a snapshot of all databases would have."""
 
     content_id: str
     databases: list[DatabaseExtent]
 
 
 def measure_extent(directory: Path, progress: Callable[[int], None]) -> Extent:
-    """Read all records of a store that no process has open. `progress` is called with the number of further records.
+    """Compute the extent of a closed store. `progress` receives the number of records read since its last call.
 
     Raises:
         DamagedStore, DiskFailed: the store cannot be read.
     """
-    with open_read_only_mirror(directory, whole=False) as engine:
+    with open_read_only_mirror(directory, strict_wal=False) as engine:
         source = _CountingReader(engine, progress)
         content_id = compute_store_content_id(source, lambda _: progress(0))
         return Extent(content_id, source.list_extents())
 
 
 class _CountingReader(SnapshotReader):
-    """Passes on the records of a store, and counts them and their links."""
+    """A `SnapshotReader` that counts records and links as they are read."""
 
     def __init__(self, engine: Engine, progress: Callable[[int], None]) -> None:
         super().__init__(engine)
@@ -284,7 +297,7 @@ class _CountingReader(SnapshotReader):
             yield segment, records
 
     def list_extents(self) -> list[DatabaseExtent]:
-        """Return the counts."""
+        """Return the counts for each database. Call this after all records have been read."""
         for database_id, extent in self._extents.items():
             extent.links = self._links[database_id].resolved
             extent.dangling_links = self._links[database_id].dangling

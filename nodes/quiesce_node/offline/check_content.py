@@ -1,10 +1,10 @@
-"""Checks that the contents of a store fit together: records, counters, checksums, pages, sessions and indexes.
+"""Checks that a store's records, counters, checksums, page stamps, sessions and indexes are consistent with each other.
 
-Index entries are compared with records in both directions. Checksums over all entries of an index are compared first.
-Only if they differ, the entries are compared one by one.
+`quiesce nodes check` checks the entire store in one run. For each index, it compares a checksum of the stored entries
+with a checksum of the entries that the records should produce. Entries are compared individually only if these differ.
 
-The scrub of a running node uses the same rules, in parts: `check_record_clusters`, `look_up_entries` and
-`look_up_records`. Each yields the key from which it can continue, also in a later state of the store.
+The scrub of a running node applies the same rules incrementally, through `check_record_clusters`, `look_up_entries`
+and `look_up_records`. These yield keys from which the scrub can resume, even on a later state of the store.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ _INDEX_KEY_PREFIX = struct.Struct(">II")
 AddFinding = Callable[[str, str], None]
 _KINDS = (RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB)
 _PROGRESS_EVERY = 4096
-# The entries of a record with so many keys are remembered, in about 20 MiB for all records.
+# Records with at least this many keys in one index have their verified entries cached.
 _MANY_KEYS = 64
+# Limits that cache to about 20 MiB.
 _MAX_PROVEN_ENTRIES = 1 << 18
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
     keys.DIVERGED, keys.CHANGE_LOG, keys.REPLICATION,
 )  # fmt: skip
 _END_KEY = get_prefix_end(b"")
+# A database id, and the id of a record cluster or an index in that database.
 IdPair = tuple[int, int]
 
 
@@ -59,7 +61,7 @@ class ContentCounts:
 
 
 class ContentCheck:
-    """Checks one store, one column family after the other."""
+    """Checks a store one column family at a time, and adds each inconsistency to `findings`."""
 
     def __init__(
         self, engine: Engine, state: StoreState, location: str, findings: Findings, progress: Callable[[int], None]
@@ -76,27 +78,32 @@ class ContentCheck:
         self.indexes = IndexCheck(engine, self._schemas, self._add_finding, progress)
 
     def check_family(self, family: str) -> None:
-        """Check a column family. The families must come in the order of `_FAMILY_ORDER` in `node.py`.
+        """Check a column family. Call this in the order of `_FAMILY_ORDER` in `check.py`.
 
         Raises:
-            DamagedStore, DiskFailed: the column family cannot be read to its end.
+            DamagedStore, DiskFailed: the column family cannot be read completely.
         """
-        {META: self._check_meta, PAGES: self._check_pages, RECORDS: self._check_records}.get(
-            family, self._check_indexes
-        )()
+        if family == META:
+            self._check_meta()
+        elif family == PAGES:
+            self._check_pages()
+        elif family == RECORDS:
+            self._check_records()
+        else:
+            self._check_indexes()
 
     def check_record_clusters(self, begin: bytes) -> Iterator[bytes]:
-        """Check the records and pages from the key `begin` on, one record cluster at a time, without the indexes.
+        """Check records and pages, but not indexes, starting at `begin`. Yield a resume key after each record cluster.
 
         Raises:
-            DamagedStore, DiskFailed: they cannot be read.
+            DamagedStore, DiskFailed: the store cannot be read.
         """
         ends = {
             keys.get_cluster_range(schema.id, cluster)[1]
             for schema in self._schemas.values()
             for cluster in schema.clusters
         }
-        # The ranges leave no gap, so they also have the keys that belong to no record cluster.
+        # The ranges are contiguous, so they also cover stray keys that belong to no record cluster.
         for end in sorted(end for end in {*ends, _END_KEY} if end > begin):
             self._meta = _MetaContents()
             self._pages = {}
@@ -104,7 +111,8 @@ class ContentCheck:
                 self._read_meta(prefix + begin, prefix + end)
             self._check_pages(begin, end)
             self._check_records(begin, end, sums_entries=False)
-            yield (begin := end)
+            begin = end
+            yield begin
 
     def _add_finding(self, key: str, detail: str) -> None:
         self._findings.add(f"{self._location}: {key}", detail)
@@ -115,7 +123,7 @@ class ContentCheck:
         self._read_meta(b"", _END_KEY)
         for session, discarded_through in self._meta.sessions.items():
             if discarded_through < 0:
-                self._add_finding(f"session {session}", "it has outcomes, and is not there")
+                self._add_finding(f"session {session}", "the session has stored outcomes but does not exist")
         self._check_id_allocation()
 
     def _read_meta(self, begin: bytes, end: bytes) -> None:
@@ -126,6 +134,10 @@ class ContentCheck:
                 self._add_finding(f"meta key {key.hex()}", str(error))
 
     def _parse_meta_entry(self, key: bytes, value: bytes) -> None:
+        """Decode one entry of the `meta` column family, and raise an error if it is malformed.
+
+        Values that later checks need are saved in `self._meta`. The others are decoded only to validate them.
+        """
         meta = self._meta
         kind = key[:1]
         if key in _STATE_KEYS:
@@ -138,12 +150,14 @@ class ContentCheck:
             meta.counters[keys.parse_counters_key(key)] = next_position, count
         elif kind == keys.CHECKSUM_PREFIX:
             meta.checksums[keys.parse_counters_key(key)] = value
-        elif kind == keys.HIGHEST_VERSION_PREFIX or key.startswith(keys.WORK_PREFIX):
-            keys.unpack_value(keys.VERSION_VALUE if kind == keys.HIGHEST_VERSION_PREFIX else keys.WORK_VALUE, value)
+        elif kind == keys.HIGHEST_VERSION_PREFIX:
+            keys.unpack_value(keys.VERSION_VALUE, value)
+        elif key.startswith(keys.WORK_PREFIX):
+            keys.unpack_value(keys.WORK_VALUE, value)
         elif kind == keys.ALLOCATION_PREFIX:
             (database,) = keys.DATABASE.unpack(key[1:])
-            cluster, index = keys.unpack_value(keys.ALLOCATION_VALUE, value)
-            meta.allocation[database] = cluster, index
+            next_cluster_id, next_index_id = keys.unpack_value(keys.ALLOCATION_VALUE, value)
+            meta.allocation[database] = next_cluster_id, next_index_id
         elif key.startswith((keys.ACCOUNT_PREFIX, keys.CHANGE_PART_PREFIX)):
             # Accounts are part of the state, and a change is verified when it is applied.
             return
@@ -161,30 +175,35 @@ class ContentCheck:
         self.counts.outcomes += 1
         session, sequence = keys.parse_outcome_key(key)
         Outcome.FromString(value)
-        # Outcome keys come before session keys. -1: no session key was read yet.
+        # Outcome keys sort before session keys, so use -1 as a placeholder until the session's own key is read.
         self._meta.sessions.setdefault(session, -1)
         if sequence == 0:
-            raise ValueError("it is the outcome of no sequence")
+            raise ValueError("the outcome has the invalid sequence number 0")
 
     def _check_id_allocation(self) -> None:
+        """Check that every database, record cluster and index id is below the next id to be allocated."""
         state = self._state
         for schema in self._schemas.values():
-            clusters, indexes = self._meta.allocation.get(schema.id, (0, 1))
+            next_cluster_id, next_index_id = self._meta.allocation.get(schema.id, (0, 1))
             if schema.id >= state.next_database:
-                self._add_finding(f"database `{schema.name}`", f"its id {schema.id} is still to be given")
+                self._add_finding(f"database `{schema.name}`", f"its id {schema.id} has not been allocated yet")
             for kind, next_id, used_ids in (
-                ("clusters", clusters, schema.clusters),
-                ("indexes", indexes, [index.id for index in schema.definition.indexes]),
+                ("clusters", next_cluster_id, schema.clusters),
+                ("indexes", next_index_id, [index.id for index in schema.definition.indexes]),
             ):
                 if any(used_id >= next_id for used_id in used_ids):
                     self._add_finding(
-                        f"database `{schema.name}`", f"it has {kind} from {next_id} on, which are still to be given"
+                        f"database `{schema.name}`", f"it has {kind} with unallocated ids ({next_id} or higher)"
                     )
 
     # --- pages
 
     def _check_pages(self, begin: bytes = b"", end: bytes = _END_KEY) -> None:
-        newest = self._state.applied[0] + bool(self._state.commands_applied)
+        """Check that no page stamp is ahead of the applied log index, and remember which pages have stamps."""
+        last_applied_index = self._state.applied[0]
+        if self._state.commands_applied:
+            # The next entry is partly applied.
+            last_applied_index += 1
         for key, value in self._engine.scan(PAGES, begin, end):
             self.counts.pages += 1
             try:
@@ -194,15 +213,23 @@ class ContentCheck:
                 self._add_finding(f"page key {key.hex()}", str(error))
                 continue
             self._pages.setdefault((database, cluster), set()).add(page)
-            if stamp > newest:
-                text = f"page {page} of cluster {cluster} of database {database}"
-                self._add_finding(text, f"it was changed by entry {stamp}, and {newest} is the last that is applied")
+            if stamp > last_applied_index:
+                self._add_finding(
+                    f"page {page} of cluster {cluster} of database {database}",
+                    f"it was changed by entry {stamp}, but the last applied entry is {last_applied_index}",
+                )
 
     # --- records
 
     def _check_records(self, begin: bytes = b"", end: bytes = _END_KEY, *, sums_entries: bool = True) -> None:
+        """Check each record in a key range, and compare each record cluster with its stored counters and checksum.
+
+        The metadata and the page stamps must have been read first. With `sums_entries`, also add up the index entries
+        that the records should have, for the index check that follows.
+        """
         current_cluster: IdPair | None = None
-        count = last_position = 0
+        count = 0
+        last_position = 0
         hash_sums: Counter[IdPair] = Counter()
         for key, value in self._engine.scan(RECORDS, begin, end):
             try:
@@ -211,11 +238,12 @@ class ContentCheck:
                 self._add_finding(f"record key {key.hex()}", str(error))
                 continue
             if (database, cluster) != current_cluster:
+                # Records are sorted by record cluster, so the previous one is complete.
                 self._check_cluster_counters(current_cluster, count, last_position)
                 current_cluster = (database, cluster)
                 count = 0
                 self._check_cluster_in_schema(database, cluster)
-            count = count + 1
+            count += 1
             last_position = position
             hash_sums[database, cluster] += record_hash(position, value)
             self._check_record(database, cluster, position, value, sums_entries=sums_entries)
@@ -223,38 +251,40 @@ class ContentCheck:
             if self.counts.records % _PROGRESS_EVERY == 0:
                 self._progress(_PROGRESS_EVERY)
         self._check_cluster_counters(current_cluster, count, last_position)
-        for cluster_key, (_, expected_count) in self._meta.counters.items():
-            # The remaining counters belong to record clusters without records.
-            if expected_count and cluster_key[1] in self._get_clusters(cluster_key[0]):
+
+        # `_check_cluster_counters` removed the counters that it checked, so the rest belong to empty record clusters.
+        for (database, cluster), (_, expected_count) in self._meta.counters.items():
+            if expected_count and cluster in self._get_clusters(database):
                 self._add_finding(
-                    _format_cluster(*cluster_key), f"it should have {expected_count} records, and has none"
+                    _format_cluster(database, cluster), f"it should have {expected_count} records, but has none"
                 )
         self._compare_checksums(hash_sums)
 
     def _compare_checksums(self, hash_sums: Counter[IdPair]) -> None:
-        for cluster in sorted({*hash_sums, *self._meta.checksums}):
-            stored = self._meta.checksums.get(cluster, EMPTY_CHECKSUM)
-            computed = add_to_checksum(EMPTY_CHECKSUM, hash_sums[cluster])
+        for database, cluster in sorted({*hash_sums, *self._meta.checksums}):
+            stored = self._meta.checksums.get((database, cluster), EMPTY_CHECKSUM)
+            computed = add_to_checksum(EMPTY_CHECKSUM, hash_sums[database, cluster])
             if computed != stored:
-                detail = f"its rolling checksum is {stored.hex()}, and its records give {computed.hex()}"
-                self._add_finding(f"record cluster {cluster[1]} of {self._format_database_name(cluster[0])}", detail)
+                detail = f"its rolling checksum is {stored.hex()}, but its records hash to {computed.hex()}"
+                self._add_finding(f"record cluster {cluster} of {self._format_database_name(database)}", detail)
 
     def _check_cluster_in_schema(self, database: int, cluster: int) -> None:
         if cluster not in self._get_clusters(database):
-            self._add_finding(_format_cluster(database, cluster), "it has records, and is not in the schema")
+            self._add_finding(_format_cluster(database, cluster), "it contains records but is not in the schema")
 
     def _check_cluster_counters(self, cluster_key: IdPair | None, count: int, last_position: int) -> None:
+        """Compare a fully scanned record cluster with its stored counters, and remove them from `self._meta`."""
         if cluster_key is None:
             return
         next_position, expected_count = self._meta.counters.pop(cluster_key, (0, 0))
         if count != expected_count:
             self._add_finding(
-                _format_cluster(*cluster_key), f"it should have {expected_count} records, and has {count}"
+                _format_cluster(*cluster_key), f"it should have {expected_count} records, but has {count}"
             )
         if last_position >= next_position:
             self._add_finding(
                 _format_cluster(*cluster_key),
-                f"position {next_position} is the next to be given, and there is a {last_position}",
+                f"the next free position is {next_position}, but a record exists at position {last_position}",
             )
 
     def _check_record(self, database: int, cluster: int, position: int, value: bytes, *, sums_entries: bool) -> None:
@@ -264,7 +294,7 @@ class ContentCheck:
         else:
             version, kind = keys.RECORD_HEADER.unpack_from(value)
             if version > keys.MAX_VERSION or kind not in _KINDS:
-                problem = f"version {version} of kind {kind} cannot be"
+                problem = f"its header is invalid (version {version}, kind {kind})"
             elif position >> keys.PAGE_SHIFT not in self._pages.get((database, cluster), ()):
                 problem = f"its page {position >> keys.PAGE_SHIFT} has no stamp"
             elif sums_entries and kind == RecordKind.RECORD_KIND_DOCUMENT:
@@ -297,15 +327,22 @@ def _format_cluster(database: int, cluster: int) -> str:
 
 @dataclass(slots=True)
 class _MetaContents:
+    # Per record cluster: (next position, record count).
     counters: dict[IdPair, tuple[int, int]] = field(default_factory=dict)
     checksums: dict[IdPair, bytes] = field(default_factory=dict)
+    # Per database: (next record cluster id, next index id).
     allocation: dict[int, tuple[int, int]] = field(default_factory=dict)
-    # By session: outcomes up to this sequence number have been deleted.
+    # Per session: the sequence number up to which outcomes were deleted.
     sessions: dict[int, int] = field(default_factory=dict)
 
 
 class IndexCheck:
-    """Collects the expected entries while documents are read, then compares them with the index."""
+    """Checks that the indexes match the documents.
+
+    A complete ("maintained") index must contain exactly the entries that the documents produce. Two kinds of index may
+    contain only a subset: an index that is still being built, and a dictionary index (`replaces_duplicates`), in which
+    one record can take over another record's key.
+    """
 
     def __init__(
         self,
@@ -314,13 +351,16 @@ class IndexCheck:
         add_finding: AddFinding,
         progress: Callable[[int], None],
     ) -> None:
+        """Set up a check that compares the stored index entries with the entries computed from the records."""
         self._engine = engine
         self._schemas = schemas
         self._add_finding = add_finding
         self._progress = progress
+        # The checksum of the entries that each index should contain, by (database id, index id).
         self._expected: dict[IdPair, _EntryChecksum] = {}
+        # Cached class plans by (database id, record cluster id). None if the record cluster has no indexes.
         self._plans: dict[IdPair, ClassPlan | None] = {}
-        # Hashes of later entries of records that were read. Without them, n keys of a record would cost n * n.
+        # Hashes of upcoming entries that were already verified. Without them, a record with n keys would cost O(n^2).
         self._proven_entries: set[int] = set()
         # The key is (database id, index id).
         self._indexes: dict[IdPair, IndexPlan] = {}
@@ -333,7 +373,7 @@ class IndexCheck:
         self._building = {(schema.id, index.id) for schema in schemas.values() for index in schema.building_indexes}
 
     def add_expected_entries(self, database: int, cluster: int, position: int, body: bytes) -> str | None:
-        """Add the expected entries of a document. Return what is wrong with the document, or None."""
+        """Add a document's entries to the expected index checksums. Return an error message if it is invalid."""
         plan = self._get_class_plan(database, cluster)
         if plan is None:
             return None
@@ -348,10 +388,40 @@ class IndexCheck:
         return None
 
     def compare_entries(self, next_ids: dict[int, int], add_note: Callable[[str], None]) -> int:
-        """Compare all entries with the documents, and return the number of entries.
+        """Check all index entries against the documents passed to `add_expected_entries`. Return the entry count.
+
+        Args:
+            next_ids: the next unallocated index id of each database.
+            add_note: reports something harmless, such as entries left by an unfinished index.
 
         Raises:
-            DamagedStore, DiskFailed: the entries cannot be read to the end.
+            DamagedStore, DiskFailed: the entries cannot be read completely.
+        """
+        actual, entry_count = self._scan_entries()
+
+        # Report entries whose index does not exist.
+        for database, index_id in sorted(actual.keys() - self._maintained - self._building):
+            location = f"index {index_id} of database {database}"
+            is_unallocated = index_id >= next_ids.get(database, 1) and database in self._schemas
+            if is_unallocated:
+                add_note(f"{location}: {actual[database, index_id].count} entries of an index that was not finished")
+            else:
+                self._add_finding(location, "it contains entries but is not in the schema")
+
+        # Compare entries individually only where the checksums differ.
+        for index_ref in sorted(self._maintained):
+            index = self._get_index_plan(index_ref)
+            if index.replaces_duplicates:
+                continue
+            if actual.get(index_ref, _EntryChecksum()) != self._expected.get(index_ref, _EntryChecksum()):
+                self._report_index_differences(index_ref, index)
+        return entry_count
+
+    def _scan_entries(self) -> tuple[dict[IdPair, _EntryChecksum], int]:
+        """Read all stored index entries. Return a checksum per (database id, index id), and the total entry count.
+
+        Dictionary indexes and indexes that are still being built need not cover every record, so a checksum cannot
+        verify them. Each of their entries is checked against its record instead.
         """
         actual: dict[IdPair, _EntryChecksum] = {}
         total = 0
@@ -362,53 +432,54 @@ class IndexCheck:
             if total % _PROGRESS_EVERY == 0:
                 self._progress(_PROGRESS_EVERY)
             if len(key) < _INDEX_KEY_PREFIX.size:
-                self._add_finding(f"index key {key.hex()}", "it is of no index")
+                self._add_finding(f"index key {key.hex()}", "the key is too short to belong to an index")
                 continue
+
             index_ref = _INDEX_KEY_PREFIX.unpack_from(key)
             checksum = actual.setdefault(index_ref, _EntryChecksum())
-            if index_ref in building and not keys.is_index_entry(key):
+            is_building = index_ref in building
+            if is_building and not keys.is_index_entry(key):
+                # Skip the build's progress key and tombstones.
                 continue
-            index = self._get_index_plan(index_ref) if index_ref in maintained or index_ref in building else None
-            if index is None or not (index.replaces_duplicates or index_ref in building):
+            index = self._get_index_plan(index_ref) if index_ref in maintained or is_building else None
+            if index is None or not (index.replaces_duplicates or is_building):
                 checksum.add(key, value)
             elif (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
                 self._add_finding(_format_index_entry(index, key), problem)
-        for index_ref in sorted(actual.keys() - maintained - building):
-            text = f"index {index_ref[1]} of database {index_ref[0]}"
-            if index_ref[1] >= next_ids.get(index_ref[0], 1) and index_ref[0] in self._schemas:
-                add_note(f"{text}: {actual[index_ref].count} entries of an index that was not finished")
-            else:
-                self._add_finding(text, "it has entries, and is not in the schema")
-        for index_ref in sorted(maintained):
-            index = self._get_index_plan(index_ref)
-            if not index.replaces_duplicates and actual.get(index_ref, _EntryChecksum()) != self._expected.get(
-                index_ref, _EntryChecksum()
-            ):
-                self._report_index_differences(index_ref, index)
-        return total
+        return actual, total
 
     def look_up_entries(self, begin: bytes) -> Iterator[bytes]:
-        """Check that each record from the key `begin` on has its entries. Raises DamagedStore and DiskFailed."""
+        """Check that each record, starting at `begin`, has its index entries. Yield a resume key after each record.
+
+        Raises:
+            DamagedStore, DiskFailed: the store cannot be read.
+        """
         for database, schema in sorted(self._schemas.items()):
             for cluster in sorted(schema.clusters):
                 first_key, end = keys.get_cluster_range(database, cluster)
                 plan = self._get_class_plan(database, cluster) if end > begin else None
+                if plan is None:
+                    continue
                 index_ids = {
                     index.id
-                    for index in (plan.indexes if plan else ())
+                    for index in plan.indexes
                     if (database, index.id) in self._maintained and not index.replaces_duplicates
                 }
-                if plan is not None and index_ids:
+                if index_ids:
                     for key, value in self._engine.scan(RECORDS, max(begin, first_key), end):
                         self._report_missing_entries(index_ids, plan, key, value)
                         yield key + b"\x00"
 
     def look_up_records(self, begin: bytes) -> Iterator[bytes]:
-        """Check that each entry from the key `begin` on has its record. Raises DamagedStore and DiskFailed."""
+        """Check that each index entry, starting at `begin`, matches its record. Yield a resume key after each entry.
+
+        Raises:
+            DamagedStore, DiskFailed: the store cannot be read.
+        """
         for key, value in self._engine.scan(INDEXES, begin, _END_KEY):
             index_ref = _INDEX_KEY_PREFIX.unpack_from(key.ljust(_INDEX_KEY_PREFIX.size, b"\xff"))
             is_building = index_ref in self._building
-            # No query reads the entries of other indexes.
+            # Other entries are skipped, because no query reads them.
             if index_ref in self._maintained or (is_building and keys.is_index_entry(key)):
                 index = self._get_index_plan(index_ref)
                 if (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
@@ -416,7 +487,7 @@ class IndexCheck:
             yield key + b"\x00"
 
     def _report_index_differences(self, index_ref: IdPair, index: IndexPlan) -> None:
-        """Report each entry of an index that differs."""
+        """Report each missing or wrong entry in an index whose checksum does not match."""
         database = index_ref[0]
         schema = self._schemas[database]
         for cluster in schema.clusters:
@@ -430,64 +501,74 @@ class IndexCheck:
                 self._add_finding(_format_index_entry(index, key), problem)
 
     def _report_missing_entries(self, index_ids: set[int], plan: ClassPlan, record_key: bytes, record: bytes) -> None:
+        """Report the entries of one document that are missing from the given indexes. Ignore other record kinds."""
         if len(record_key) != keys.RECORD.size or record[4:5] != bytes((RecordKind.RECORD_KIND_DOCUMENT,)):
             return
         database, cluster, position = keys.RECORD.unpack(record_key)
         body = record[keys.RECORD_HEADER.size :]
         try:
             for index, entries, value in self._compute_expected_entries(database, plan, cluster, position, body):
-                for key in entries if index.id in index_ids else ():
+                if index.id not in index_ids:
+                    continue
+                for key in entries:
                     if self._engine.get(INDEXES, key) != value:
-                        text = f"record {keys.format_rid(cluster, position)} has the key, and its entry is missing"
+                        text = f"record {keys.format_rid(cluster, position)} has this key, but its entry is missing"
                         self._add_finding(_format_index_entry(index, key), text)
         except (DamagedStore, DiskFailed):
             raise
         except QuiesceError:
-            # `add_expected_entries` has reported this document, or the checksum of its record cluster has.
+            # An invalid document is reported by `add_expected_entries`, or by its record cluster's checksum.
             return
 
     def _compute_expected_entries(
         self, database: int, plan: ClassPlan, cluster: int, position: int, body: bytes
     ) -> Iterator[tuple[IndexPlan, list[bytes], bytes]]:
-        """Yield index, keys and value of the entries that a document must have. Raises InvalidDocument."""
+        """Yield (index, entry keys, entry value) for each complete index on a document. Raises InvalidDocument."""
         assert plan.read_fields is not None  # noqa: S101 - a plan with indexes reads their fields
         values = plan.read_fields(body)[1]
         rid = ENTRY_RID.pack(cluster, position)
         rid_text = keys.format_rid(cluster, position)
         for index in plan.indexes:
-            # A record need not fit an index that is being built. The build fails when it reaches the record.
+            # A record may be invalid for an index that is still being built. The build fails when it gets there.
             if (database, index.id) in self._maintained:
                 entries = build_index_entries(index, values, plan.field_positions, rid, rid_text)
                 yield index, entries, rid if index.unique else b""
 
     def _find_entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:
-        if (entry_hash := hash((key, value))) in self._proven_entries:
+        """Check that an index entry points to an existing record with this key. Return the problem, or None."""
+        entry_hash = hash((key, value))
+        if entry_hash in self._proven_entries:
             self._proven_entries.remove(entry_hash)
             return None
+
+        # A unique index stores the record id as the value. Other indexes append it to the key, and store no value.
         encoded_rid = value if index.unique else key[-ENTRY_RID.size :]
         if len(encoded_rid) != ENTRY_RID.size or (value and not index.unique):
-            return "it names no record"
+            return "it does not contain a valid record id"
         cluster, position = ENTRY_RID.unpack(encoded_rid)
         rid = keys.format_rid(cluster, position)
         record = self._engine.get(RECORDS, keys.RECORD.pack(database, cluster, position))
         if record is None:
-            return f"it names {rid}, which is not there"
+            return f"it points to {rid}, which does not exist"
+
         entries: list[bytes] = []
         try:
             plan = self._get_class_plan(database, cluster)
-            # Only this index counts. The record may not fit another one, whose build has not reached it yet.
+            # Compute the keys for this index only. The record may be invalid for another index that is being built.
             if plan is not None and plan.read_fields and any(other.id == index.id for other in plan.indexes):
                 values = plan.read_fields(record[keys.RECORD_HEADER.size :])[1]
                 entries = build_index_entries(index, values, plan.field_positions, encoded_rid, rid)
         except QuiesceError as error:
-            return f"it names {rid}: {error}"
+            return f"it points to {rid}: {error}"
+
         if len(entries) >= _MANY_KEYS:
+            # Remember the record's remaining entries as verified, to avoid decoding it again for each of them.
             later_entries = (hash((other, value)) for other in entries if other > key)
             self._proven_entries.update(islice(later_entries, _MAX_PROVEN_ENTRIES - len(self._proven_entries)))
-        return None if key in entries else f"it names {rid}, which does not have that key"
+        return None if key in entries else f"it points to {rid}, which does not have that key"
 
     def _get_class_plan(self, database: int, cluster: int) -> ClassPlan | None:
-        """Return the index plan for the documents of a record cluster, or None if they are in no index."""
+        """Return the class plan for the documents in a record cluster, or None if they are not indexed."""
         cluster_key = database, cluster
         if cluster_key not in self._plans:
             schema = self._schemas.get(database)
@@ -497,16 +578,15 @@ class IndexCheck:
 
     def _get_index_plan(self, index_ref: IdPair) -> IndexPlan:
         if index_ref not in self._indexes:
-            definition = next(
-                index for index in self._schemas[index_ref[0]].definition.indexes if index.id == index_ref[1]
-            )
-            self._indexes[index_ref] = plan_index(index_ref[0], definition)
+            database, index_id = index_ref
+            definition = next(index for index in self._schemas[database].definition.indexes if index.id == index_id)
+            self._indexes[index_ref] = plan_index(database, definition)
         return self._indexes[index_ref]
 
 
 @dataclass(slots=True)
 class _EntryChecksum:
-    """A checksum of the entries of an index. It does not depend on their order. Equal sums mean equal entries."""
+    """An order-independent checksum of index entries. Equal checksums are taken to mean equal entries."""
 
     count: int = 0
     total: int = 0
@@ -519,5 +599,5 @@ class _EntryChecksum:
 def _format_index_entry(index: IndexPlan, key: bytes) -> str:
     try:
         return f"index `{index.name}`, key {index.format_entry_key(key)}"
-    except Exception:  # noqa: BLE001 - a key that is damaged may be anything
+    except Exception:  # noqa: BLE001 - decoding a damaged key can fail in any way
         return f"index `{index.name}`, key {key.hex()}"

@@ -1,7 +1,7 @@
-"""Checks the files of a stopped node: the Raft log, and the RocksDB directory.
+"""Checks the Raft log and the RocksDB files of a stopped node, without modifying them.
 
-RocksDB only opens a mirror directory with links to the files. It would write to the real one even in read-only mode.
-For the same reason, the log is read through a disk that ignores all changes.
+RocksDB writes to its directory even in read-only mode, so it is given a "mirror": a temporary directory with symbolic
+links to the real files. Similarly, the Raft log is read through `ReadOnlyDisk`, which discards all writes.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from quiesce_node.raft.startup import RecoveredLog, recover_log
 from quiesce_node.store.engine import Engine
 from quiesce_node.store.rocksdb_files import check_manifest, validate_log
 
-# Further findings are only counted.
+# Findings beyond this limit are counted but not listed.
 MAX_FINDINGS = 100
-# Files without data: RocksDB's text log and lock, and files in which RocksDB and rocksdict describe themselves.
+# Files that contain no data: RocksDB's text log, lock and id, and the option files of RocksDB and rocksdict.
 NON_DATA_FILES = re.compile(r"LOG(\.old.*)?|LOCK|IDENTITY|OPTIONS-[0-9]+(\.dbtmp)?|rocksdict-config\.json")
 _MIRROR_PATH_PATTERN = re.compile(r"\S*/quiesce-check-[^/\s]*/?")
 _FILE_OFFSET_PATTERN = re.compile(r"(\S+\.(?:sst|log)|\S*MANIFEST-[0-9]+)(?: offset ([0-9]+))?")
@@ -39,45 +39,45 @@ _UNLIMITED_BYTES = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One finding. `location` is a file or a key of the store; `byte` is the position in the file."""
+    """One instance of damage. `location` is a file or a key in the store, and `byte` is the offset in the file."""
 
-    # The reason of the error that the damage would cause when the node starts or reads the data.
+    # The error reason that the node would report for this damage, at startup or when it reads the data.
     reason: str
     location: str
     detail: str
     byte: int | None = None
 
     def to_text(self) -> str:
-        """Return the finding as text."""
+        """Format the finding as `location: detail`."""
         location = self.location if self.byte is None else f"{self.location} at byte {self.byte}"
         return f"{location}: {self.detail}"
 
 
 @dataclass(slots=True)
 class Findings:
-    """All findings, in the order in which they were made."""
+    """Collects the findings of a check, in order of discovery."""
 
     listed: list[Finding] = field(default_factory=list)
     # Includes findings that are not listed.
     count: int = 0
-    # Harmless facts: leftovers of a crash, and parts that were not checked.
+    # Harmless observations, such as leftovers from a crash or parts that were not checked.
     notes: list[str] = field(default_factory=list)
 
     def add(self, location: object, detail: str, byte: int | None = None, *, log: bool = False) -> None:
-        """Add a finding."""
+        """Add a finding. Set `log` if the damage is in the Raft log rather than in the store."""
         self.count += 1
         error = reasons.damaged_log if log else DamagedStore
         if len(self.listed) < MAX_FINDINGS:
             self.listed.append(Finding(error.reason, str(location), detail, byte))
 
     def add_note(self, text: str) -> None:
-        """Add a fact that is not damage."""
+        """Add an observation that does not count as damage."""
         if len(self.notes) < MAX_FINDINGS:
             self.notes.append(text)
 
     @contextmanager
     def collect_errors(self, location: Path) -> Iterator[None]:
-        """Turn a QuiesceError that ends the block into a finding."""
+        """Catch a QuiesceError raised in the block, and record it as a finding."""
         try:
             yield
         except QuiesceError as error:
@@ -89,27 +89,29 @@ class Findings:
 
 @dataclass(slots=True)
 class TableFileStats:
-    """The number and size of the tables."""
+    """The number and total size of RocksDB's table files."""
 
     tables: int = 0
     bytes: int = 0
 
 
 @contextmanager
-def open_read_only_mirror(directory: Path, *, whole: bool) -> Iterator[Engine]:
-    """Open a mirror of a RocksDB directory. See `Engine` for `whole`.
+def open_read_only_mirror(directory: Path, *, strict_wal: bool) -> Iterator[Engine]:
+    """Open a RocksDB directory through temporary symbolic links, so that RocksDB cannot write to the original.
+
+    With `strict_wal`, opening fails if the write-ahead log is truncated.
 
     Raises:
         DamagedStore, DiskFailed: RocksDB cannot open the mirror, or the links cannot be created.
     """
     try:
-        # The engine is closed before its directory is removed. Errors of the block are raised unchanged.
+        # The engine must be closed before its directory is removed.
         with tempfile.TemporaryDirectory(prefix="quiesce-check-") as name:
             for path in directory.iterdir():
                 if path.is_file() and not NON_DATA_FILES.fullmatch(path.name):
                     (Path(name) / path.name).symlink_to(path.absolute())
-            engine = Engine(Path(name), read_only=True, strict_wal=whole)
-            # Error messages must name the real directory.
+            engine = Engine(Path(name), read_only=True, strict_wal=strict_wal)
+            # Error messages must show the real directory.
             engine.directory = directory
             try:
                 yield engine
@@ -120,37 +122,42 @@ def open_read_only_mirror(directory: Path, *, whole: bool) -> Iterator[Engine]:
 
 
 def check_store_files(directory: Path, findings: Findings) -> TableFileStats:
-    """Check the MANIFEST and count the tables. RocksDB checks the blocks of tables when it reads them."""
+    """Check the MANIFEST and count the table files. RocksDB verifies their blocks later, when it reads them."""
     with findings.collect_errors(directory):
         check_manifest(directory)
     sizes = [path.stat().st_size for path in directory.glob("*.sst")]
     return TableFileStats(tables=len(sizes), bytes=sum(sizes))
 
 
-def check_wal(directory: Path, findings: Findings, *, whole: bool) -> None:
-    """Check the write-ahead log. Unless `whole` is set, a crash may have cut off its end."""
+def check_wal(directory: Path, findings: Findings, *, strict_wal: bool) -> None:
+    """Check RocksDB's write-ahead log, and add any damage to `findings`.
+
+    A crash can leave an incomplete record at the end of the last file. That counts as damage only with `strict_wal`.
+    """
     logs = [path for path in sorted(directory.glob("*.log")) if path.stat().st_size]
     if not logs or has_manifest_damage(findings, directory):
         return
     try:
-        # RocksDB's own check is fast. Search for the position of the damage only if it fails.
-        with open_read_only_mirror(directory, whole=True):
+        # RocksDB's own check is fast. Only if it fails, parse the files to locate the damage.
+        with open_read_only_mirror(directory, strict_wal=True):
             return
     except QuiesceError as error:
         problem = error.fields.get("detail", str(error))
+
     count_before = findings.count
-    torn = False
+    has_torn_write = False
     for path in logs:
         data = _read_file(path)
         end = validate_log(data)
         if end.damage is not None:
             findings.add(path, end.damage, end.offset)
-        elif end.offset < len(data) and not whole and path is logs[-1]:
-            torn = True
-            findings.add_note(f"{path}: what follows byte {end.offset} is what a crash left of the last write")
+        elif end.offset < len(data) and not strict_wal and path is logs[-1]:
+            has_torn_write = True
+            findings.add_note(f"{path}: a crash left an incomplete write after byte {end.offset}")
         elif end.offset < len(data):
             findings.add(path, "it ends in the middle of a record", end.offset)
-    if findings.count == count_before and not torn:
+    if findings.count == count_before and not has_torn_write:
+        # Nothing in the files explains the failure, so report RocksDB's own message.
         add_rocksdb_finding(findings, directory, problem)
 
 
@@ -180,16 +187,19 @@ def report_damaged_tables(
 
 
 def add_rocksdb_finding(findings: Findings, directory: Path, detail: str) -> None:
-    """Add an error message of RocksDB as a finding. The file name, if any, is taken from the text."""
+    """Add a RocksDB error message as a finding, attributed to the file that the message mentions, if any."""
     location, byte = _parse_damage_location(directory, detail)
     findings.add(location, _MIRROR_PATH_PATTERN.sub("", detail), byte)
 
 
 def _parse_damage_location(directory: Path, detail: str) -> tuple[str, int | None]:
+    """Extract the damaged file and the byte offset from a RocksDB error message. Fall back to the directory."""
     match = _FILE_OFFSET_PATTERN.search(detail)
     if match is None:
         return str(directory), None
-    return str(directory / Path(match[1]).name), int(match[2]) if match[2] else None
+    file_name = Path(match[1]).name
+    offset = int(match[2]) if match[2] else None
+    return str(directory / file_name), offset
 
 
 def _read_file(path: Path) -> bytes:
@@ -200,7 +210,7 @@ def _read_file(path: Path) -> bytes:
 
 
 class ReadOnlyDisk(Disk):
-    """Reads files, and ignores all changes. Recovery cuts off a torn end in memory only."""
+    """A `Disk` that discards all writes, so that log recovery truncates a torn write only in memory."""
 
     def make_directory(self, path: Path) -> None:
         """Do nothing."""
@@ -231,14 +241,14 @@ class ReadOnlyDisk(Disk):
 
 @dataclass(slots=True)
 class LogCheckResult:
-    """The results of a check of the log."""
+    """The statistics and the state found by a check of the Raft log."""
 
     segments: int = 0
     records: int = 0
     entries: int = 0
     commands: int = 0
     size: int = 0
-    # (index, term) of the last entry and of the entry before the first one. None: the log cannot be read.
+    # The (index, term) of the last entry, and of the entry before the first. Both are None if the log is unreadable.
     last: tuple[int, int] | None = None
     base: tuple[int, int] | None = None
     term: int = 0
@@ -247,7 +257,7 @@ class LogCheckResult:
 
 
 def check_raft_log(directory: Path, findings: Findings) -> tuple[LogCheckResult, RecoveredLog | None]:
-    """Check a log. Return the results, and the recovered log if it is not damaged. The caller must close that log."""
+    """Check the Raft log. Return the results and, if it could be recovered, the log, which the caller must close."""
     result = LogCheckResult()
     disk = ReadOnlyDisk()
     count_before = findings.count
@@ -256,7 +266,7 @@ def check_raft_log(directory: Path, findings: Findings) -> tuple[LogCheckResult,
         for path in paths:
             _check_log_segment(path, disk, result, findings, last=path is paths[-1])
         for unfinished in disk.list(directory, ".new"):
-            findings.add_note(f"{unfinished}: a segment that was not finished; the next start removes it")
+            findings.add_note(f"{unfinished}: an unfinished segment; it will be removed at the next start")
         if findings.count == count_before:
             return result, _recover_and_check_log(directory, disk, result, findings)
     return result, None
@@ -273,9 +283,7 @@ def _check_log_segment(path: Path, disk: Disk, result: LogCheckResult, findings:
         return
     if segment.length < len(data):
         torn_bytes = len(data) - segment.length
-        findings.add_note(
-            f"{path}: {torn_bytes} bytes from byte {segment.length} on are what a crash left of the last write"
-        )
+        findings.add_note(f"{path}: a crash left an incomplete write of {torn_bytes} bytes after byte {segment.length}")
     _decode_log_records(path, segment, result, findings)
 
 
@@ -308,12 +316,12 @@ def _recover_and_check_log(directory: Path, disk: Disk, result: LogCheckResult, 
 
 
 def read_entries_after(recovered: RecoveredLog, index: int) -> list[CommittedEntry]:
-    """Return the entries of a log after `index`, whether they are committed or not."""
+    """Decode and return the log entries after `index`, including uncommitted ones."""
     state = recovered.log.state
     last = recovered.last_position
     if index == last.index:
         return []
-    # This core only decodes entries. It never takes part in a cluster.
+    # This throwaway Raft instance only decodes entries. It never joins a cluster, so its settings are placeholders.
     core = RaftCore(
         node_id=1,
         applied=index,

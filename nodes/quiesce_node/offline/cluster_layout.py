@@ -1,6 +1,6 @@
-"""The directory of a whole cluster on one machine: `cluster.json` and the lock.
+"""The directory of a local cluster, whose nodes all run on one machine: its `cluster.json` and its lock.
 
-`quiesce up` and `quiesce restore` create such a directory, and `quiesce up` runs it.
+`quiesce up` and `quiesce restore` create such a directory, and `quiesce up` runs the cluster in it.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from quiesce_node.data_directory import read_identity
 
 CLUSTER_FILE = "cluster.json"
 LOCK_FILE = "up.lock"
-# A restore removes it after it has written the cluster file. Until then, the node directories are incomplete.
+# Marks the node directories as incomplete. A restore removes it after writing the cluster file.
 RESTORE_MARKER = "restore.unfinished"
-# Files that may remain if an earlier start died.
+# Files that may be left over if an earlier start crashed.
 _LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part", "lost+found"))
 
 
 class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The contents of `cluster.json`. The id of the cluster is in the directories of the nodes."""
+    """The contents of `cluster.json`. The cluster id is not included, because the node directories store it."""
 
     cluster_name: str
     members: dict[int, str]
     coordinator: str
     repository: str
-    # Other repositories, by name.
+    # Additional repositories, by name.
     repositories: dict[str, str] = {}
 
     @property
@@ -48,7 +48,7 @@ class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True):
 def build_layout(
     directory: Path, *, host: str, first_port: int, nodes: int, repository: str, name: str = ""
 ) -> ClusterLayout:
-    """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it.
+    """Return the layout for a new cluster. The coordinator uses `first_port`, and the nodes use the following ports.
 
     Raises:
         InvalidConfiguration: `host` is malformed. An IPv6 address needs no brackets.
@@ -66,20 +66,21 @@ def build_layout(
 
 
 def read_layout(directory: Path) -> ClusterLayout | None:
-    """Return the layout of the cluster in a directory; None if the directory is missing or empty.
+    """Read the `cluster.json` in a directory. Return None if the directory is missing or empty.
 
     Raises:
-        DataDirectoryTooOld: an older version wrote it.
-        DirectoryNotEmpty: the directory has other files and no cluster.
-        FileUnusable: its cluster.json cannot be read, or is damaged. Or its restore is not complete.
+        DataDirectoryTooOld: an older version wrote the directory.
+        DirectoryNotEmpty: the directory contains other files, but no cluster.
+        FileUnusable: `cluster.json` is unreadable or damaged, or a restore into the directory has not finished.
     """
     file = directory / CLUSTER_FILE
     try:
         layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
+        # Called only to validate the addresses.
         split_addresses(layout.addresses)
     except FileNotFoundError:
         if (directory / RESTORE_MARKER).exists():
-            detail = "its restore is not complete. If the restore has ended, repeat `quiesce restore`"
+            detail = "the restore into it is not complete. If it is no longer running, repeat `quiesce restore`"
             raise FileUnusable(file=directory, detail=detail) from None
         if directory.is_dir() and any(entry.name not in _LEFTOVER_FILES for entry in directory.iterdir()):
             raise reasons.directory_not_empty(path=directory) from None
@@ -87,23 +88,23 @@ def read_layout(directory: Path) -> ClusterLayout | None:
     except OSError as error:
         raise FileUnusable(file=file, detail=error.strerror or error) from None
     except (msgspec.DecodeError, QuiesceError) as error:
-        # An older version wrote other keys. Its first node shows that, and its error has the remedy.
+        # The file may come from an older version. In that case, reading a node's identity raises a more helpful error.
         read_identity(directory / "node-1")
         raise FileUnusable(file=file, detail=f"it does not describe a cluster: {error}") from None
     return layout
 
 
 def write_layout(directory: Path, layout: ClusterLayout) -> None:
-    """Write `cluster.json` atomically: after a crash the directory contains the whole cluster or none."""
+    """Write `cluster.json` atomically, so that after a crash the directory contains a complete cluster or none."""
     write_durably(directory / CLUSTER_FILE, msgspec.json.format(msgspec.json.encode(layout), indent=2) + b"\n")
 
 
 @contextmanager
 def lock_cluster_directory(directory: Path) -> Iterator[None]:
-    """Lock a directory for this process. The lock ends with the process, even if the process is killed.
+    """Lock a cluster directory for the duration of the block. The lock is released even if the process is killed.
 
     Raises:
-        DirectoryInUse: another process has the lock.
+        DirectoryInUse: another process holds the lock.
         FileUnusable: the directory cannot be created or written.
     """
     try:

@@ -1,9 +1,11 @@
-"""Keeps what a restore has downloaded, so that the next attempt after an interruption does not download it again.
+"""Caches a restore's downloads on disk, so that an interrupted restore does not have to download them again.
 
-The next attempt starts from its first step and builds a new store. It only reads packs, page tables and change files
-from this cache instead of the repository. The cache lies below decryption and all checks. So it contains ciphertext if
-the repository is encrypted, and a wrong byte in it is detected like a wrong byte in the repository. That is why an
-attempt may use the files of any earlier one, even of another snapshot, and why no file is synced.
+The next attempt still starts from the beginning and builds a new store, but it reads packs, page tables and change
+files from this cache. Each cached object is a directory with one file, called a piece, per downloaded byte range.
+
+The cache sits below decryption and verification. It therefore contains ciphertext if the repository is encrypted, and
+corruption in it is detected just like corruption in the repository. That is why files need not be synced, and why an
+attempt can use the files of any earlier attempt, even one that restored a different snapshot.
 
 Format: docs/formats/node-directory.md, "An unfinished restore".
 """
@@ -28,15 +30,16 @@ from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES, compute_digest
 
 _log = structlog.get_logger("restore")
-# The cache shrinks to leave this much free. That is more than a restore writes between two reports of its progress.
+# The cache evicts objects to keep this much space free. A restore writes less than this between two progress reports.
 MIN_FREE_BYTES = 512 << 20
+# The file name of a piece is START-END-DIGEST.
 _PIECE_NAME = re.compile(r"([0-9]{1,20})-([0-9]{1,20})-([0-9a-f]+)")
-# The names of these objects follow from their content.
+# These objects are named after a hash of their content.
 _CONTENT_ADDRESSED = (f"{storage.PACKS}/", f"{storage.TABLES}/")
 
 
 class _Piece(NamedTuple):
-    """A file with the bytes of an object from `start` to `end`."""
+    """A cache file that contains the byte range [start, end) of an object."""
 
     start: int
     end: int
@@ -45,10 +48,10 @@ class _Piece(NamedTuple):
 
 
 class DownloadCache:
-    """The cache in `directory`, for one attempt. Any thread may use it.
+    """One restore attempt's handle on the cache in `directory`. Thread-safe.
 
-    It never fails a restore: what cannot be written is not kept, and what cannot be read is downloaded again. The
-    caller holds a lock on the directory, and calls `close` before it releases the lock.
+    Cache errors never fail a restore: failed writes are ignored, and unreadable data is downloaded again. The caller
+    must hold a lock on the directory, and call `close` before releasing it.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -56,9 +59,9 @@ class DownloadCache:
         self._lock = threading.Lock()
         self._is_closed = False
         self._has_warned = False
-        # The keys of the cached objects, the oldest first. The value is whether an earlier attempt has written to it.
+        # The keys of the cached objects, oldest first. The value is True if an earlier attempt wrote to the object.
         self._objects: dict[str, bool] = {}
-        # The keys by the stored names of the objects that this attempt has read.
+        # Maps stored object names to cache keys, for the objects that this attempt has read.
         self._keys: dict[str, str] = {}
         with contextlib.suppress(OSError):
             entries = sorted(directory.iterdir(), key=os.path.getmtime)
@@ -67,37 +70,41 @@ class DownloadCache:
     def attach(self, repository: Repository) -> Repository:
         """Return the repository with this cache in front of its storage.
 
-        A repository on the file system of the cache is returned as it is, because the cache would be no faster.
+        A repository on the same file system as the cache is returned unchanged, because the cache would be no faster.
         """
         if not is_bucket_address(repository.location) and _is_same_file_system(repository.location, self._directory):
             return repository
-        # The same pack has different ciphertexts in two repositories.
+        # The same pack is encrypted differently in each repository.
         scope = repository.id if repository.encrypted else ""
         return repository.wrap_store(lambda store: cast("ObjectStore", _CachedStore(store, self, scope)))
 
     def register_object(self, stored_name: str, identity: str) -> str:
-        """Return the key of an object. `identity` distinguishes it from other objects that have had its name."""
+        """Return an object's cache key. `identity` distinguishes different objects that were stored under one name."""
         key = compute_digest(f"{stored_name}\0{identity}".encode()).hex()
         self._keys[stored_name] = key
         return key
 
     def list_pieces(self, key: str) -> list[_Piece]:
-        """Return the pieces of an object in the order of their offsets, if an earlier attempt has stored any."""
+        """Return an object's pieces sorted by offset, or an empty list unless an earlier attempt cached the object."""
         if not self._objects.get(key):
             return []
         try:
             paths = list((self._directory / key).iterdir())
         except OSError:
             return []
-        matches = ((_PIECE_NAME.fullmatch(path.name), path) for path in paths)
-        return sorted(_Piece(int(match[1]), int(match[2]), match[3], path) for match, path in matches if match)
+        pieces = [
+            _Piece(start=int(match[1]), end=int(match[2]), digest=match[3], path=path)
+            for path in paths
+            if (match := _PIECE_NAME.fullmatch(path.name))
+        ]
+        return sorted(pieces)
 
     def add_piece(self, key: str, start: int, data: bytes) -> None:
-        """Keep a part of an object."""
+        """Cache the bytes of an object that begin at offset `start`, if there is enough disk space."""
         if not data:
             return
         path = self._directory / key / f"{start}-{start + len(data)}-{compute_digest(data).hex()}"
-        # Requests may still end after the attempt. They must not write into a directory that is being removed.
+        # Downloads can finish after the attempt. They must not write into a directory that is being removed.
         with self._lock, contextlib.suppress(OSError):
             if self._is_closed:
                 return
@@ -108,13 +115,13 @@ class DownloadCache:
                 path.write_bytes(data)
 
     def free_space(self, needed_bytes: int = 0) -> None:
-        """Remove the oldest objects until `needed_bytes` can be written. The store has priority over the cache."""
+        """Evict the oldest objects until `needed_bytes` can be written. The store takes priority over the cache."""
         if self._objects:
             with self._lock, contextlib.suppress(OSError):
                 self._evict_until_free(needed_bytes)
 
     def discard_object(self, stored_name: str) -> bool:
-        """Remove an object that was found damaged. Return whether its bytes may have come from an earlier attempt."""
+        """Evict a damaged object. Return whether it may have been downloaded by an earlier attempt."""
         with self._lock:
             key = self._keys.get(stored_name, "")
             is_old = self._objects.get(key, False)
@@ -123,7 +130,7 @@ class DownloadCache:
             return is_old
 
     def close(self) -> None:
-        """Write nothing from now on. The files stay."""
+        """Stop writing to the cache. Existing files are kept."""
         with self._lock:
             self._is_closed = True
 
@@ -143,7 +150,7 @@ class DownloadCache:
 
 
 def _is_same_file_system(location: str, directory: Path) -> bool:
-    """Return whether a repository is on the file system on which a directory is, or will be created."""
+    """Return whether a repository is on the same file system as `directory`, which need not exist yet."""
     try:
         existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
         return Path(location).stat().st_dev == existing.stat().st_dev
@@ -152,7 +159,7 @@ def _is_same_file_system(location: str, directory: Path) -> bool:
 
 
 def _read_piece(piece: _Piece) -> bytes | None:
-    """Return the bytes of a piece. If a crash has torn its file, remove the file and return None."""
+    """Return the contents of a piece, or None if it is unreadable. Delete the file if a crash left it incomplete."""
     with contextlib.suppress(OSError):
         if piece.path.stat().st_size == piece.end - piece.start:
             data = piece.path.read_bytes()
@@ -165,7 +172,7 @@ def _read_piece(piece: _Piece) -> bytes | None:
 class _CachedStore:
     """An `ObjectStore` that reads packs, page tables and change files through the cache.
 
-    Manifests, keys and pins always come from the repository, because they say what is valid now.
+    Manifests, keys and pins are never cached, because they must reflect the current state of the repository.
     """
 
     def __init__(self, inner: ObjectStore, cache: DownloadCache, scope: str) -> None:
@@ -187,7 +194,8 @@ class _CachedStore:
         if name.startswith(_CONTENT_ADDRESSED):
             identity = f"{self._scope} whole"
         elif info := self._change_files.get(name):
-            # If an archive loses its last files, new files get their names. The reader lists a file before it reads it.
+            # File names are reused if an archive loses its newest files, so add the metadata from the listing.
+            # Readers always list a change file before they read it.
             identity = f"{self._inner.location} {info.size} {info.modified_ms} {info.version}"
         else:
             return self._inner.get(name, limit)
@@ -200,32 +208,37 @@ class _CachedStore:
         return data
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object, with at most one request: from the first to the last byte that is not cached.
+        """Return a byte range of an object, using cached pieces for its beginning and its end.
 
-        An attempt at another recovery point needs mostly the same bytes, but it divides them into other ranges.
+        Whatever remains in the middle is downloaded in a single request, and cached. Partial overlaps occur because a
+        restore of another recovery point needs mostly the same bytes, but requests them in different ranges.
         """
         if not name.startswith(_CONTENT_ADDRESSED):
             return self._inner.get_range(name, offset, length)
         key = self._cache.register_object(name, self._scope)
         pieces = self._cache.list_pieces(key)
-        # The range that is still missing.
+
+        # [start, end) is the range that is still missing. Shrink it from the front, and then from the back.
         start = offset
         end = offset + length
         head: list[bytes] = []
         tail: list[bytes] = []
         for piece in pieces:
-            if piece.start <= start < min(piece.end, end) and (data := _read_piece(piece)) is not None:
+            covers_start = piece.start <= start < min(piece.end, end)
+            if covers_start and (data := _read_piece(piece)) is not None:
                 head.append(data[start - piece.start : end - piece.start])
                 start += len(head[-1])
         for piece in sorted(pieces, key=lambda piece: piece.end, reverse=True):
-            if start < piece.start < end <= piece.end and (data := _read_piece(piece)) is not None:
+            covers_end = start < piece.start < end <= piece.end
+            if covers_end and (data := _read_piece(piece)) is not None:
                 tail.insert(0, data[: end - piece.start])
                 end = piece.start
         if start >= end:
             return b"".join(head)
+
         downloaded = self._inner.get_range(name, start, end - start)
         self._cache.add_piece(key, start, downloaded)
         if len(downloaded) < end - start:
-            # The object ends here.
+            # A short read means that the object ends here.
             tail.clear()
         return b"".join((*head, downloaded, *tail))

@@ -1,13 +1,18 @@
-"""Restores a snapshot into the data directory of a node, or into the directories of a whole new cluster.
+"""Restores a recovery point, which is a snapshot plus any archived changes, into the data directories of a new cluster.
 
-Every segment is checked while it is loaded. Then the store is read back, and its content id is compared with the
-manifest. See docs/formats/snapshot.md, "Restore". Archived changes are merged into the pages before they are loaded.
+`restore_node` creates one node. It is called by a daemon that is waiting for a restore (`restore_mode.py`), and by
+`restore_local_cluster`, which creates all nodes of a cluster on this machine. The steps are:
 
-The new cluster also gets the policies of the old one, paused. They come from the manifest, because the database
-`system` is not part of a snapshot: it describes the old cluster, its jobs and its leader. Users come from the user
-table and the archived changes, and only if the caller asks for them.
+1. Pin the snapshot, and merge the archived changes into its pages (`SnapshotLoad.merge_changes`).
+2. Load the records into a new store, verifying every segment, and build the indexes (`load_store`).
+3. Read the store back, and compare it with the recovery point. See docs/formats/snapshot.md, "Restore".
+4. Create the Raft log, and finally the identity file, which makes the directory a valid node.
 
-After an interruption, the next attempt starts from the first step, but finds the downloads: see download_cache.py.
+The new cluster also gets the old cluster's policies, paused. They come from the manifest, because snapshots exclude
+the `system` database, which describes the old cluster's jobs and leader. Users are restored only on request, from the
+user table and the archived changes.
+
+An interrupted restore starts again from the beginning, but reuses its downloads: see `download_cache.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +23,6 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
 from pathlib import Path
@@ -89,17 +93,17 @@ from quiesce_node.worker.walk import compute_store_table
 
 _log = structlog.get_logger("restore")
 _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
-# For less data, the start of another worker takes longer than it saves.
+# With less data than this per worker, starting another worker costs more time than it saves.
 BYTES_PER_WORKER = 64 << 20
-# One process reads the snapshot for all. It cannot keep more of them busy.
+# A single process reads the snapshot for all workers, and cannot keep more than this many busy.
 _MAX_DEFAULT_WORKERS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreReport:
-    """What was restored, and the log position at which the new cluster's log begins.
+    """The result of a restore. The new cluster's Raft log starts at `index` and `term`.
 
-    With archived changes, `manifest` describes the state after them, and has the content id of the new store.
+    If archived changes were applied, `manifest` describes the resulting state, with the new store's content id.
     """
 
     manifest: Manifest
@@ -128,28 +132,38 @@ def restore_node(
     downloads: DownloadCache | None = None,
     restored_by: RestoreNodeRequest | None = None,
 ) -> RestoreReport:
-    """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
+    """Restore a snapshot into `data_directory`, as one node of a new cluster.
 
-    The caller holds the lock of the directory. `snapshot_id` may be `latest`. `progress` is called after every segment,
-    and may raise an error to stop the restore. After a crash no daemon accepts the unfinished directory as a node.
-    After an error the directory is empty, except for the files that the next attempt needs.
+    The store is loaded and verified first, and the identity is written last, so no daemon accepts the directory after
+    a crash. After an error, the directory is emptied, except for the files that the next attempt needs.
 
-    Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
-    Without `with_users`, the users of the snapshot are checked, but not loaded. With `until`, from `resolve_target`,
-    the node also contains the archived changes up to this position. Up to `workers` processes share the work; 0: one
-    for each processor, at most 4. With `standby`, the cluster follows that archive. `downloads` has what earlier
-    attempts have downloaded, and keeps what this one downloads. `restored_by` becomes part of the node's identity.
+    Args:
+        data_directory: the caller must hold its lock.
+        repository: an open repository, or its address.
+        snapshot_id: a snapshot id, or `latest`.
+        node_id: this node's id in `members`.
+        cluster_id: the id of the new cluster.
+        members: the addresses of all nodes of the new cluster, by node id.
+        progress: called after every segment. It may raise an error to cancel the restore.
+        exclusions: the parts of the snapshot to leave out.
+        cluster_name: defaults to the name of the snapshot's cluster.
+        with_users: also load the user accounts. Otherwise they are only verified.
+        until: also apply the archived changes up to this position, as returned by `resolve_target`.
+        workers: the maximum number of worker processes. 0 means one per CPU, up to 4.
+        standby: make the cluster a standby that follows this archive.
+        downloads: the cache that preserves downloads across attempts.
+        restored_by: the restore request, which is saved in the node's identity.
 
     Raises:
-        DirectoryNotEmpty: the directory has other files.
+        DirectoryNotEmpty: the directory contains other files.
         UnknownSnapshot, RepositoryUnusable: the snapshot does not exist, or cannot be read.
         DamagedObject: an object of the snapshot, or a change file, is damaged.
         ChangesNotArchived, ArchiveGap, ChangesDoNotFit: the changes up to `until` cannot be restored.
-        IndexNotRestored: the records do not fit an index.
-        InvalidRequest: an exclusion is not in the snapshot.
+        IndexNotRestored: an index cannot be built from the records.
+        InvalidRequest: an excluded database or index is not in the snapshot.
         DatabaseNotRestored, DamagedStore: the restored store differs from the snapshot.
         DiskFailed: the node's disk reported an error.
-        RestoreWorkerFailed: another process has ended.
+        RestoreWorkerFailed: a worker process exited unexpectedly.
     """
     opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
     manifest = find_snapshot(opened_repository, snapshot_id)
@@ -165,26 +179,32 @@ def restore_node(
 
     def load_point() -> RestoreReport:
         data.begin_initialization(for_restore=True)
-        with pin_base_snapshot(source, manifest, f"node {node_id} loads it", _warn_unpinned) as open_at:
-            open_point = partial(open_at, until=until, temporary_directory=data_directory)
-            load = SnapshotLoad(open_point, report_progress, exclusions)
+        current = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions or RestoreExclusions())
+        with pin_base_snapshot(source, manifest, f"node {node_id} loads it", _warn_unpinned) as open_recovery_point:
+            point = open_recovery_point(
+                until=until, temporary_directory=data_directory, on_progress=lambda: report_progress(current)
+            )
+            load = SnapshotLoad(point, current, report_progress)
+            load.merge_changes()
             if standby is not None:
                 load.replication = _build_standby_state(standby, load.manifest, position)
             return load_store(data, load, node_id, with_users=with_users, workers=workers)
 
     def derive_identity(old: Manifest) -> NodeIdentity:
-        # The lineage has only whole entries, or a snapshot with more commands of the last one would belong to it.
+        # Count only fully restored log entries as inherited. Otherwise, a snapshot that contains more commands of the
+        # last entry would appear to be in the new cluster's lineage.
         last_index = position.last_whole_index
         timelines = compute_window(opened_repository).list_timelines(old.cluster_id)
         end_index = timelines[0].end.log_index if timelines else 0
         lineage = Lineage.from_manifest(old).derive_successor(cluster_id, last_index, cluster_name, end_index)
-        return replace(NodeIdentity.from_lineage(node_id, lineage, members, members), restored_by=restored_by)
+        new_identity = NodeIdentity.from_lineage(node_id, lineage, members, configured=members)
+        return replace(new_identity, restored_by=restored_by)
 
     try:
         make_directories(data_directory)
         data.begin_initialization(for_restore=True)
         try:
-            # The identity needs many listings, one after another. The download must not wait for them.
+            # Deriving the identity takes many sequential listings, so run it in the background during the download.
             with closing(RequestPool(derive_identity, 1, "lineage")) as pool:
                 pending_identity = pool.submit(manifest)
                 report = _retry_after_stale_download(load_point, downloads)
@@ -199,45 +219,50 @@ def restore_node(
 
 
 def _retry_after_stale_download(load: Callable[[], RestoreReport], downloads: DownloadCache | None) -> RestoreReport:
-    """Call `load` again if an earlier attempt has downloaded a damaged object, which may be repaired by now."""
+    """Call `load`, and retry if an object cached by an earlier attempt is damaged. It may have been repaired since."""
     while True:
         try:
             return load()
         except DamagedObject as damage:
             if downloads is None or not downloads.discard_object(damage.fields["object"]):
                 raise
-            _log.warning("a kept download is damaged, and is downloaded again", object=damage.fields["object"])
+            _log.warning("a cached download is damaged; downloading it again", object=damage.fields["object"])
 
 
 def _build_standby_state(source: StandbySource, point: Manifest, position: ChangePosition) -> Replication:
-    """Return the first state of a standby. Raises InvalidRequest if it would lack the beginning of an index build."""
+    """Return a standby's initial state. Raise InvalidRequest if it would start in the middle of an index build."""
     for index in point.source.unbuilt_indexes:
         if not index.failed:
-            detail = f"index `{index.database}/{index.name}` was being built. Create the standby after that build"
+            detail = (
+                f"index `{index.database}/{index.name}` was being built at this recovery point. "
+                "Create the standby after the build has finished"
+            )
             raise InvalidRequest(detail=detail)
     cursor = ArchiveCursor(position=position.to_message(), time_ms=point.log_position.time_ms)
     return Replication(role=CLUSTER_ROLE_STANDBY, source=source, cursor=cursor)
 
 
 def _warn_unpinned(error: QuiesceError) -> None:
-    _log.warning("the snapshot is read without a pin", error=error.message())
+    _log.warning("could not pin the snapshot; reading it without a pin", error=error.message())
 
 
 def load_store(
     data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_users: bool, workers: int
 ) -> RestoreReport:
-    """Build the store in a new directory, read it back, and compare its content id.
+    """Build a new store from a recovery point, and then read it back to verify that it contains the same data.
 
-    Raises what `restore_node` raises.
+    See `restore_node` for `with_users`, `workers` and the errors.
     """
     snapshot = load.point.snapshot
     manifest = load.manifest
+    # Start the new Raft log far beyond the old one, so that old and new log indexes cannot be confused.
     index = manifest.log_position.index + INDEX_STEP
     term = manifest.log_position.term + 1
     load.progress.node_id = node_id
     accounts = load.accounts if with_users else []
     max_workers = workers or min(count_usable_cores(), _MAX_DEFAULT_WORKERS)
     worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // BYTES_PER_WORKER)
+
     with start_restore_workers(worker_count, load.report_progress) as pool:
         loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
@@ -247,27 +272,34 @@ def load_store(
             _fill_store(loader, load, index, term)
         with CheckpointReader(loader.directory) as reader:
             if reader.list_accounts() != accounts:
-                raise DamagedStore(path=data.store, detail="its users differ from those of the snapshot")
+                raise DamagedStore(path=data.store, detail="its users differ from the users in the snapshot")
             table = read_back_store(reader, pool, load.report_check_progress)
     load.compare_store(data.store, table)
+
     if load.point.has_changes:
+        # The archived changes altered the data, so the snapshot's content id no longer applies.
         manifest = msgspec.structs.replace(manifest, content_id=compute_table_content_id(table))
         load.progress.point_manifest = encode_manifest(manifest)
     load.progress.done = True
     load.report_progress()
-    final_progress = load.progress
     return RestoreReport(
-        manifest, index, term, final_progress.records, final_progress.index_entries, final_progress.bytes_read
+        manifest=manifest,
+        index=index,
+        term=term,
+        records=load.progress.records,
+        index_entries=load.progress.index_entries,
+        bytes_read=load.progress.bytes_read,
     )
 
 
 def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) -> None:
-    """Load the databases, build their indexes, and finish the store at a log position."""
+    """Load the databases, recreate `system` if needed, build the indexes, and set the store's log position."""
     snapshot = load.point.snapshot
     try:
         load.run(loader)
         if snapshot.policies is not None or snapshot.repositories or load.replication is not None:
-            # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
+            # Use the lowest free id. The old cluster also spent an id on `system`, and allocating a new one would
+            # shift the ids of databases that are created later.
             used_ids = {database.id for database in load.point.manifest.databases}
             database_id = min(set(range(1, len(used_ids) + 2)) - used_ids)
             load_system_database(loader, snapshot, database_id, staging=load.progress.exclusions.staging)
@@ -278,24 +310,26 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
         raise reasons.index_not_restored(
             index=error.index, database=error.database, detail=error.detail, option=option
         ) from None
-    # The report is about the snapshot's databases. Each document of `system` has one entry.
-    load.report_index_progress(entries - len(snapshot.policies or ()) - len(snapshot.repositories or ()))
+
+    # Report only the snapshot's own index entries. Each document in `system` has exactly one entry.
+    system_entries = len(snapshot.policies or ()) + len(snapshot.repositories or ())
+    load.report_index_progress(entries - system_entries)
 
 
 def read_back_store(reader: CheckpointReader, workers: RestoreWorkers, on_progress: Callable[[int], None]) -> PageTable:
-    """Read a restored store as a backup would, and return its digests. `on_progress` gets the records so far."""
+    """Read a restored store as a backup would, and return its digests. `on_progress` gets the running record count."""
     table = compute_store_table(reader, lambda _: on_progress(0), with_records=False)
     rows = [*table.rows, *digest_record_pages(reader, table.databases, workers, on_progress)]
     return PageTable(table.databases, [], sorted(rows, key=attrgetter("sort_key")))
 
 
 def _format_exclusion_options(databases: Sequence[str]) -> str:
-    """Return the options of `quiesce restore` that leave out these databases, quoted for a shell."""
+    """Return the shell-quoted `quiesce restore` options that exclude these databases."""
     return shlex.join(word for name in databases for word in ("--without-database", name))
 
 
 def write_log_and_identity(data: DataDirectory, manifest: Manifest, identity: NodeIdentity) -> None:
-    """Create the log of a restored node, and write its identity last. Before that, no daemon accepts the directory."""
+    """Create a restored node's Raft log, and then its identity. No daemon accepts the directory before that."""
     initialise_log(
         data.raft,
         index=manifest.log_position.index + INDEX_STEP,
@@ -307,50 +341,62 @@ def write_log_and_identity(data: DataDirectory, manifest: Manifest, identity: No
 
 
 class SnapshotLoad:
-    """Loads one recovery point. `progress` is called after every segment, and may raise an error to stop the load.
+    """Feeds the databases and records of a recovery point to a store loader, and tracks the progress.
 
-    `open_point` is called with `on_progress`, so that the load also reports while the changes are read.
+    Call `merge_changes`, then `run`, and finally `compare_store`.
+
+    Args:
+        point: the snapshot and the archived changes to load.
+        progress: updated in place. Its `exclusions` specify what to leave out.
+        on_progress: called after every segment. It may raise an error to cancel the load.
 
     Raises:
-        The errors of `RecoveryPoint` and of its `list_rows`.
-        InvalidRequest: an exclusion names a database or an index that is not in the snapshot.
+        InvalidRequest: an excluded database or index is not in the snapshot.
     """
 
     def __init__(
-        self,
-        open_point: Callable[..., RecoveryPoint],
-        progress: Callable[[RestoreProgress], None] | None = None,
-        exclusions: RestoreExclusions | None = None,
+        self, point: RecoveryPoint, progress: RestoreProgress, on_progress: Callable[[RestoreProgress], None]
     ) -> None:
-        self._exclusions = exclusions = exclusions or RestoreExclusions()
-        self._on_progress = progress
-        # Only for a standby.
+        """Prepare to restore a recovery point: validate the exclusions, read the users, and select the databases."""
+        self.point = point
+        self.progress = progress
+        self._on_progress = on_progress
+        # The caller sets this if the new cluster is a standby.
         self.replication: Replication | None = None
-        self.progress = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions)
-        self.point = open_point(on_progress=self.report_progress)
+
+        exclusions = progress.exclusions
         check_exclusions(self.point, exclusions)
-        # A drill loads no users, but must notice if a restore could not.
+        # Always read the users. A drill does not load them, but must detect if a real restore would fail to.
         self.accounts, self.manifest = read_restored_accounts(self.point, exclusions)
         if self.point.has_changes:
             self.progress.point_manifest = encode_manifest(self.manifest)
+
         self._names = [entry.name for entry in self.point.manifest.databases if entry.name not in exclusions.databases]
-        # The rows that the restored store must have, by the name of their database.
+        # The page table rows, one per segment, that the restored store must match, by database name.
         self._rows: dict[str, list[SegmentRow]] = {}
+        # The loaded databases, by id.
+        self._databases: dict[int, SnapshotDatabase] = {}
+
+    def merge_changes(self) -> None:
+        """Merge any archived changes into the snapshot's pages, which determines the segments to load.
+
+        Raises:
+            DamagedObject: an object is missing or damaged.
+            ChangesDoNotFit: the result does not match the checksums recorded by the nodes.
+        """
         for name in self._names:
             with self._add_exclusion_hint(name):
                 self._rows[name] = self.point.list_rows(name)
-        # The loaded databases, by id.
-        self._databases: dict[int, SnapshotDatabase] = {}
         self.progress.pages_total = sum(map(len, self._rows.values()))
 
     def run(self, loader: RecordLoader) -> None:
         """Pass all databases and records to the loader.
 
         Raises:
-            DamagedObject: an object is missing or damaged. The loaded data is useless then.
-            InvalidDatabaseName: no node has written this snapshot.
+            DamagedObject: an object is missing or damaged. The data loaded so far must be discarded.
+            InvalidDatabaseName: the snapshot contains a name that no node could have written.
         """
-        # One plan covers all databases, so that small ones share their requests.
+        # Read all databases in one pass, so that small databases share download requests.
         databases = self.point.open_databases(self._names)
         segments = self.point.read_segments(
             [row for rows in self._rows.values() for row in rows if row.cluster != DATABASE_PAGE]
@@ -364,33 +410,36 @@ class SnapshotLoad:
             raise AssertionError(f"the loader took {loaded} segments")
 
     def read_key_owners(self, database_id: int, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the owner pages of an index. Raises DamagedObject."""
+        """Yield which record owns each key of a dictionary index, one page at a time. Raises DamagedObject."""
         if (database := self._databases.get(database_id)) is None:
-            return  # `system`
+            return  # The `system` database does not come from the snapshot.
         with self._add_exclusion_hint(database.definition.name):
             yield from database.read_key_owners(index_id)
 
     def compare_store(self, path: Path, table: PageTable) -> None:
         """Compare the digests of the restored store with the rows that were loaded.
 
-        The reader has compared these rows with the manifest, or after changes with the checksums of the nodes.
+        `RecoveryPoint` has already verified these rows against the manifest or, if it applied changes, against the
+        checksums recorded by the nodes.
 
         Raises:
-            DatabaseNotRestored, DamagedStore: they differ.
+            DatabaseNotRestored, DamagedStore: the store differs from the recovery point.
         """
-        if (names := [database.name for database in table.databases]) != self._names:
-            raise DamagedStore(path=path, detail=f"it has the databases {names}, and the snapshot has {self._names}")
+        names = [database.name for database in table.databases]
+        if names != self._names:
+            raise DamagedStore(
+                path=path, detail=f"it contains the databases {names}, but the snapshot contains {self._names}"
+            )
         if differing := self.point.list_differing_databases(table, self._rows.__getitem__):
             raise reasons.database_not_restored(
                 databases=", ".join(differing),
-                detail=f"its content id is {compute_table_content_id(table)}, which is not that of the snapshot",
+                detail=f"its content id is {compute_table_content_id(table)}, which does not match the snapshot",
                 option=_format_exclusion_options(differing),
             )
 
     def report_progress(self) -> None:
-        """Pass the present progress to the caller."""
-        if self._on_progress is not None:
-            self._on_progress(self.progress)
+        """Report the current progress to the caller."""
+        self._on_progress(self.progress)
 
     def report_index_progress(self, entry_count: int) -> None:
         """Report how many index entries were built."""
@@ -405,7 +454,7 @@ class SnapshotLoad:
         self.report_progress()
 
     def _load_database(self, loader: RecordLoader, database: SnapshotDatabase, segments: Iterator[Segment]) -> None:
-        """Load a database. Its records come next in `segments`."""
+        """Load one database, consuming its records from the front of the shared `segments` iterator."""
         rows = self._rows[database.definition.name]
         definition = Database()
         definition.CopyFrom(database.definition)
@@ -417,32 +466,52 @@ class SnapshotLoad:
             if cluster == DATABASE_PAGE:
                 self._report_loaded_segments(len(checksums))
             else:
-                # The reader compares each segment with its checksum, so the loader need not hash the records again.
+                # Each segment's checksum is verified when it is read, so the loader need not hash the records again.
                 cluster_segments = self._check_order(islice(segments, len(checksums)))
                 loader.load_records(database_id, cluster, cluster_segments, sum_checksums(checksums))
 
     def _exclude_indexes(self, database: Database) -> None:
-        """Remove the excluded indexes from a definition, and from the rows that the restored store must have."""
+        """Remove the excluded indexes from a database definition, in place.
+
+        The restored store is later compared with the page table rows in `self._rows`, so adjust those too. Recompute
+        the rows for the definition, and drop the excluded indexes' owner pages, which list the record that each
+        DICTIONARY key points to. Both kinds of rows have the pseudo record cluster id DATABASE_PAGE.
+        """
         prefix = f"{database.name}/"
-        names = {name.removeprefix(prefix) for name in self._exclusions.indexes if name.startswith(prefix)}
+        names = {name.removeprefix(prefix) for name in self.progress.exclusions.indexes if name.startswith(prefix)}
         if not names:
             return
         for index in [index for index in database.indexes if index.name in names]:
             database.indexes.remove(index)
-        index_ids = {index.id for index in database.indexes}
+
         definition_rows = [
-            SegmentRow(0, DATABASE_PAGE, 0, segment, compute_digest(raw), 0, 0, 0, 0, 0, 0)
+            SegmentRow(
+                database=0,
+                cluster=DATABASE_PAGE,
+                page=0,
+                segment=segment,
+                digest=compute_digest(raw),
+                records=0,
+                raw_length=0,
+                pack=0,
+                offset=0,
+                stored_length=0,
+                stamp=0,
+            )
             for segment, (raw, _) in enumerate(encode_database_segments(database))
         ]
-        self._rows[database.name] = definition_rows + [
+        # The high bits of an owner page's number are its index id.
+        remaining_index_ids = {index.id for index in database.indexes}
+        record_and_owner_rows = [
             row
             for row in self._rows[database.name]
-            if row.cluster != DATABASE_PAGE or row.page >> OWNER_PAGE_BITS in index_ids
+            if row.cluster != DATABASE_PAGE or row.page >> OWNER_PAGE_BITS in remaining_index_ids
         ]
+        self._rows[database.name] = definition_rows + record_and_owner_rows
 
     @contextmanager
     def _add_exclusion_hint(self, name: str) -> Iterator[None]:
-        """Add to an error from the load of a database the option that leaves out the affected databases."""
+        """If loading database `name` fails because of damage, add a hint on how to skip the affected databases."""
         try:
             yield
         except QuiesceError as damage:
@@ -452,10 +521,10 @@ class SnapshotLoad:
             for pack, pack_digest in enumerate(self.point.table.packs):
                 stored_name = self.point.repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
                 if stored_name == damage.fields.get("object"):
-                    # The pack may have damaged segments of later databases, too.
+                    # Databases share packs, so the damage may also affect databases that were not loaded yet.
                     names = [other for other in self._names if self._has_damage(other, pack)] or names
             detail = (
-                f"{damage.fields['detail']}. So database {', '.join(names)} cannot be restored. "
+                f"{damage.fields['detail']}. As a result, database {', '.join(names)} cannot be restored. "
                 f"Add `{_format_exclusion_options(names)}` to restore the other databases"
             )
             raise damage.kind(**{**damage.fields, "detail": detail}) from damage
@@ -465,18 +534,18 @@ class SnapshotLoad:
         try:
             rows = (row for row in self.point.list_rows(name) if any(frame.pack == pack for frame in row.frames))
             for _ in self.point.read_segments(rows):
-                pass  # a segment is checked when it is read
+                pass  # Reading a segment verifies it.
         except DamagedObject:
             return True
         return False
 
     def _check_order(self, segments: Iterable[Segment]) -> Iterator[PageSegment]:
-        """Yield the segments of a record cluster if they are in the order of their records."""
+        """Yield a record cluster's segments and report progress. Raise an error if their records are out of order."""
         next_position = 0
         for segment in segments:
             positions = get_position_range(segment.row.page, segment.raw)
             if positions.start < next_position:
-                detail = "its records belong before those of an earlier segment"
+                detail = "its records are out of order relative to an earlier segment"
                 raise self.point.build_segment_error(segment.row, detail)
             next_position = positions.stop
             yield segment.row.page, segment.raw
@@ -490,38 +559,42 @@ class SnapshotLoad:
 
 
 class RecordLoader(Protocol):
-    """The interface of `quiesce_node.store.StoreLoader` that a load needs."""
+    """The part of `quiesce_node.store.StoreLoader` that `SnapshotLoad` uses."""
 
     def add_database(self, database: Database) -> int:
         """Create a database with its original id, and return the id."""
 
     def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
-        """Store records, sorted by position. Their checksum is empty if it is not known."""
+        """Store records, which must be sorted by position. `checksum` is empty if it is unknown."""
 
 
 def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int, *, staging: bool) -> None:
-    """Create the database `system` with the policies and the known repositories.
+    """Create the `system` database, with one document for each policy and each known repository.
 
     Args:
-        loader: has loaded the databases of the snapshot.
-        manifest: has the documents.
-        database_id: an id that no database of the snapshot has.
+        loader: must already have loaded the snapshot's databases.
+        manifest: provides the policies and the repositories.
+        database_id: an id that no database in the snapshot uses.
         staging: mark the new cluster as a staging cluster.
 
     Raises:
         InvalidDocument: a document is not valid.
     """
+    # Each entry is (class name, key field, documents).
     classes: list[tuple[str, str, Sequence[msgspec.Struct]]] = [(POLICY, POLICY_KEY, manifest.policies or [])]
     if manifest.repositories:
         classes.append((PROTECTION, PROTECTION_KEY, manifest.repositories))
     if staging:
+        # The existence of this empty class is the marker.
         classes.append((STAGING, "name", []))
+
     initial = build_new_database(SYSTEM, database_id, importing=False)
     changes = [change for name, key, _ in classes for change in build_document_class_changes(name, key)]
     database = change_schema(
         initial.message, changes, next_cluster=initial.next_cluster, next_index=initial.next_index
     ).message
     loader.add_database(database)
+
     for name, _, values in classes:
         [cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == name)
         documents = [create(msgspec.structs.asdict(value), class_name=name).create for value in values]
@@ -530,7 +603,7 @@ def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: i
 
 
 def _encode_segments(records: list[bytes]) -> Iterator[PageSegment]:
-    """Yield the segments that have these stored records, from position 0 on."""
+    """Pack encoded records into segments, assigning consecutive positions from 0."""
     for page, start in enumerate(range(0, len(records), PAGE_POSITIONS)):
         segments: list[bytes] = []
         page_records = dict(enumerate(records[start : start + PAGE_POSITIONS], start))
@@ -549,20 +622,22 @@ def restore_local_cluster(
     until: ChangePosition | None = None,
     workers: int = 0,
 ) -> RestoreReport:
-    """Create a new cluster in `directory`: `node-<id>` for each member, and last the file that `quiesce up` reads.
+    """Restore a local cluster: a `node-<id>` directory for each member, and finally the cluster file for `quiesce up`.
 
-    The snapshot is loaded and verified once. Its store is then copied to the other nodes, which takes a fraction of the
-    time of a load. The files are copies, not hard links: one bad sector must damage one replica only. The cluster
-    gets the users of the recovery point, unless `exclusions` names them.
+    The snapshot is loaded and verified once, for the first node. That store is then copied to the other nodes, which
+    is much faster than loading it again. Hard links are not used, because a bad sector must damage only one replica.
+    Users are restored unless `exclusions` excludes them. See `restore_node` for the other arguments.
+
+    After any error, only the cached downloads are kept, for the next attempt.
 
     Raises:
-        DirectoryNotEmpty: the directory has files that do not come from an unfinished restore.
-        DirectoryInUse: another process restores into the directory, or runs the cluster in it.
-        All errors of `restore_node`. After any error only the downloads stay, for the next attempt.
+        DirectoryNotEmpty: the directory contains files that were not left by an unfinished restore.
+        DirectoryInUse: another process is restoring into the directory, or running the cluster in it.
+        QuiesceError: see `restore_node`.
     """
     existed = directory.exists()
-    first = min(new_cluster.members)
-    first_node_data = DataDirectory(directory / f"node-{first}")
+    first_node_id = min(new_cluster.members)
+    first_node_data = DataDirectory(directory / f"node-{first_node_id}")
     with lock_cluster_directory(directory):
         check_restore_directory(directory)
         downloads = DownloadCache(first_node_data.downloads)
@@ -572,7 +647,7 @@ def restore_local_cluster(
                 first_node_data.path,
                 repository,
                 snapshot_id,
-                first,
+                first_node_id,
                 generate_cluster_id(),
                 new_cluster.members,
                 progress,
@@ -588,13 +663,14 @@ def restore_local_cluster(
             write_layout(directory, new_cluster)
         except BaseException as error:
             downloads.close()
-            # What cannot be removed now is removed by the next attempt, and the first error says more.
+            # A cleanup failure must not hide the original error. The next attempt removes whatever is left.
             with suppress(OSError, DiskFailed):
                 _clean_up_after_failure(directory, first_node_data, keep_directory=existed)
             if isinstance(error, OSError):
                 raise reasons.build_disk_error("restore", directory, error) from error
             raise
-        # The cluster is complete. After a crash from here on, the first start of the node removes the downloads.
+
+        # The cluster is complete. If this process crashes now, the node removes the downloads when it first starts.
         downloads.close()
         first_node_data.remove_restore_files()
         with suppress(OSError):
@@ -610,6 +686,7 @@ def _copy_first_node(
     downloads: DownloadCache,
     report_progress: Callable[[RestoreProgress], None],
 ) -> None:
+    """Create the remaining nodes, each with a copy of the first node's store and its own Raft log and identity."""
     first, *others = node_ids
     first_node_data = DataDirectory(directory / f"node-{first}")
     identity = require_identity(first_node_data.path)
@@ -629,8 +706,8 @@ def check_restore_directory(directory: Path) -> None:
     """Check that a directory is missing, empty, or left by an unfinished restore.
 
     Raises:
-        DirectoryNotEmpty: it has other files.
-        DiskFailed: it cannot be read.
+        DirectoryNotEmpty: the directory contains other files.
+        DiskFailed: the directory cannot be read.
     """
     try:
         names = {entry.name for entry in directory.iterdir()} - _IGNORED_FILES
@@ -639,14 +716,15 @@ def check_restore_directory(directory: Path) -> None:
     except OSError as error:
         raise reasons.build_disk_error("restore", directory, error) from error
     # If the cluster file exists, the nodes are complete, even if the marker could not be removed.
-    if names and (RESTORE_MARKER not in names or CLUSTER_FILE in names):
+    is_unfinished = RESTORE_MARKER in names and CLUSTER_FILE not in names
+    if names and not is_unfinished:
         raise reasons.directory_not_empty(path=directory)
 
 
 def _remove_unfinished_nodes(directory: Path, first_node_data: DataDirectory) -> None:
-    """Mark a directory as unfinished, and remove all that an attempt has written, except for its downloads."""
+    """Mark a directory as unfinished, and remove everything that a restore attempt wrote except its downloads."""
     (directory / RESTORE_MARKER).touch()
-    # Remove the cluster file first. With the marker and without that file, the next restore removes the rest.
+    # Remove the cluster file first, so that after a crash the next restore sees an unfinished directory to clean up.
     (directory / CLUSTER_FILE).unlink(missing_ok=True)
     sync_directory(directory)
     for node_directory in directory.glob("node-*"):
@@ -657,7 +735,7 @@ def _remove_unfinished_nodes(directory: Path, first_node_data: DataDirectory) ->
 
 
 def _clean_up_after_failure(directory: Path, first_node_data: DataDirectory, *, keep_directory: bool) -> None:
-    """Leave only the downloads. Without any, leave the directory as the restore has found it."""
+    """Remove everything except the downloads. If there are none, return the directory to its original state."""
     _remove_unfinished_nodes(directory, first_node_data)
     if first_node_data.downloads.exists():
         return
@@ -668,7 +746,7 @@ def _clean_up_after_failure(directory: Path, first_node_data: DataDirectory, *, 
 
 
 def copy_directory_durably(source: Path, target: Path) -> None:
-    """Copy a directory and write the copy to the disk. Raises OSError."""
+    """Copy a directory tree and fsync the copy. Raises OSError."""
     for directory, _, files in os.walk(source):
         target_directory = target / Path(directory).relative_to(source)
         make_directories(target_directory)

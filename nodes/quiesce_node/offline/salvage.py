@@ -1,9 +1,8 @@
-"""Turns a surviving node of a lost majority into the first node of a new cluster.
+"""Implements `quiesce nodes salvage`, which creates a new cluster from one surviving node after the quorum is lost.
 
-See docs/runbooks/majority-lost.md.
-
-The survivor's directory is only read. The other members are asked first whether the cluster has really lost its
-majority.
+`read_survivor` reads the stopped node's directory, `probe_peers` confirms that the old cluster really has no leader,
+and `salvage_node` builds the new cluster's first node in another directory. The survivor's directory is never
+modified. See docs/runbooks/majority-lost.md.
 """
 
 from __future__ import annotations
@@ -43,15 +42,14 @@ _TABLE_SUFFIX = ".sst"
 _SKIPPED_FILES = ("LOCK", "LOG")
 _BATCH_ENTRIES = 1_000
 _REPORT_EVERY = 10_000
-# The state is applied under an id that no node has. So a lease in the log is never on this node, and creates no
-# checkpoint.
+# The log is replayed under an id that no node uses, so that leases in the log do not cause checkpoints to be created.
 _UNUSED_NODE_ID = 0
 _STATUS_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class SalvageReport:
-    """The new cluster, and the log position at which its log begins."""
+    """The identity of the new node, and the position at which its Raft log starts."""
 
     identity: NodeIdentity
     index: int
@@ -67,18 +65,17 @@ def salvage_node(
     address: str,
     progress: Callable[[int], None] = lambda _: None,
 ) -> SalvageReport:
-    """Create a new cluster whose only node, in `target`, has everything that the survivor's log contains.
+    """Create a new single-node cluster in `target`, by cloning the survivor's store and replaying the rest of its log.
 
-    Entries that may never have reached a majority are applied too, because they may contain acknowledged writes. Leases
-    end. Sessions stay, so a repeated write is still applied once. The survivor's directory does not change. The caller
-    holds the locks of both directories. `progress` is called with the number of keys that were read back. The new
-    cluster has a new id, and by default the old name.
+    Entries that are not known to be committed are applied too, because they may contain acknowledged writes. Leases
+    are dropped. Sessions are kept, so a retried write is still applied only once. The new cluster gets a new id and,
+    by default, the old name. `progress` receives the number of keys verified so far.
 
-    After a crash no daemon accepts the unfinished directory as a node, and another run removes it. After an error the
-    directory is empty.
+    The caller must hold the locks on both directories. The survivor's directory is not modified. After an error,
+    `target` is empty. After a crash, no daemon accepts `target` as a node, and the next run cleans it up.
 
     Raises:
-        DirectoryNotEmpty: `target` has other files.
+        DirectoryNotEmpty: `target` contains other files.
         DamagedStore: the survivor's store cannot be read completely.
         DiskFailed: the disk reported an error.
     """
@@ -92,6 +89,7 @@ def salvage_node(
         data.begin_initialization()
     except OSError as error:
         raise reasons.build_disk_error("salvage", target, error) from error
+
     try:
         if survivor.store is not None:
             clone_store_directory(survivor.store, data.store / "store-1")
@@ -102,6 +100,7 @@ def salvage_node(
         write_identity(data.path, identity)
         data.finish_initialization()
     except BaseException as error:
+        # Delete the partial node, and then the "unfinished" marker.
         data.begin_initialization()
         data.finish_initialization()
         if isinstance(error, OSError):
@@ -121,7 +120,7 @@ def _replay_log(data: DataDirectory, survivor: Survivor, index: int, term: int, 
 
 
 def _verify_store_readable(data: DataDirectory, progress: Callable[[int], None]) -> None:
-    """Read every block once. Damage must be found now, while another survivor or a backup may still exist."""
+    """Read every block once, to find damage now, while another survivor or a backup may still be available."""
     store = Store(data.store)
     key_count = 0
     try:
@@ -137,16 +136,16 @@ def _verify_store_readable(data: DataDirectory, progress: Callable[[int], None])
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """A stopped node, according to its directory.
+    """The state of a stopped node, as read from its data directory.
 
-    `last` is the end of its log: the highest term and index that it acknowledged. A majority is known to have the
-    entries up to `committed`. For later entries this is unknown. `term` is the highest term that the node took part in.
+    `last` is the end of its log: the highest term and index that it acknowledged. Entries up to `committed` are known
+    to be committed, while later entries may or may not be. `term` is the highest term that the node has seen.
     """
 
     identity: NodeIdentity
-    # Addresses by node id, including this node, as its store knows them. Removed nodes are not included.
+    # The addresses of the members according to its store, including this node but not removed nodes.
     members: Mapping[int, str]
-    # The directory with RocksDB's files. None: no entry was ever applied.
+    # The RocksDB directory, or None if no entry was ever applied.
     store: Path | None
     last: LogPosition
     committed: int
@@ -154,7 +153,7 @@ class Survivor:
     term: int
     # The entries after `applied`, in order.
     entries: Sequence[CommittedEntry]
-    # A backup has found that its records differ from those of the majority.
+    # Its records were found to differ from the majority, or its store is marked as damaged.
     diverged: bool
 
     @property
@@ -175,12 +174,14 @@ class Survivor:
 
 
 def read_survivor(directory: Path) -> Survivor:
-    """Read the directory of a stopped node. The caller holds its lock.
+    """Read a stopped node's identity, store state and unapplied log entries, without modifying its directory.
+
+    The caller must hold the directory lock.
 
     Raises:
-        FileUnusable: the directory holds no node.
-        DamagedLog, DamagedStore: it is damaged. A start of the node would fail with the same error.
-        DiskFailed: it cannot be read.
+        FileUnusable: the directory does not contain a node.
+        DamagedLog, DamagedStore: the data is damaged. Starting the node would fail with the same error.
+        DiskFailed: the directory cannot be read.
     """
     identity = require_identity(directory)
     data = DataDirectory(directory)
@@ -189,7 +190,7 @@ def read_survivor(directory: Path) -> Survivor:
     members = dict(identity.members)
     diverged = False
     if store is not None and store.exists():
-        # If a crash has cut off the end of the store's write-ahead log, the Raft log still has those entries.
+        # Tolerate a write-ahead log that a crash truncated, because the Raft log still contains those entries.
         with CheckpointReader(store, strict_wal=False) as reader:
             stored_position = reader.applied
             diverged = reader.has_diverged(identity.node_id)
@@ -197,6 +198,7 @@ def read_survivor(directory: Path) -> Survivor:
                 members = {node.node_id: node.address for node in reader.membership.nodes}
     else:
         store = None
+
     recovered = recover_log(data.raft, applied=LogPosition(*stored_position), disk=ReadOnlyDisk())
     try:
         applied = align_log_with_store(recovered, stored_position, str(data.store))
@@ -229,10 +231,10 @@ def _read_unapplied_entries(recovered: RecoveredLog, applied_index: int, raft_di
 
 
 def clone_store_directory(source: Path, target: Path) -> None:
-    """Create `target` as a RocksDB directory with the same contents as `source`, and write it to the disk.
+    """Durably clone the RocksDB directory `source` to `target`.
 
-    Tables are hard links if the file system supports them. RocksDB never changes a table, so neither directory can
-    damage the other, and little free space is needed. All other files are copied.
+    Table files are hard-linked if possible, so little free space is needed. This is safe because RocksDB never
+    modifies a table file. All other files are copied.
 
     Raises:
         DiskFailed: the disk reported an error.
@@ -254,16 +256,16 @@ def _link_or_copy_file(path: Path, target: Path) -> None:
             os.link(path, target)
             return
         except OSError:
-            # The target is on another file system, or the file system has no hard links.
+            # The target is on another file system, or the file system does not support hard links.
             target.unlink(missing_ok=True)
     shutil.copyfile(path, target)
 
 
 def probe_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
-    """Return the status of each member, or the error that it failed with.
+    """Ask all members for their status, and return each member's status or error.
 
     Raises:
-        ClusterAlive: a member has a leader.
+        ClusterAlive: a member still has a leader, so the cluster has not lost its quorum.
     """
     statuses = asyncio.run(_fetch_all_statuses(cluster_id, members))
     for node_id, status in statuses.items():
@@ -283,7 +285,7 @@ async def _fetch_all_statuses(cluster_id: str, members: Mapping[int, str]) -> di
 
 async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceError:
     async with ConnectionPool(find_command_credentials(address), cluster_id=cluster_id) as connections:
-        # Outside of `try`: PlainTextRefused must end the salvage, because it does not say that the node is down.
+        # This is outside the `try`, because PlainTextRefused does not prove that the node is down. It must abort.
         connections.get_connection(address)
         try:
             return await connections.call(address, rpc.Node.GetStatus(), _STATUS_TIMEOUT_S)

@@ -1,9 +1,15 @@
-"""The Raft consensus of a node: a log on disk, replicated to the other nodes and applied to a state machine.
+"""Raft consensus: a durable log that is replicated to the other nodes and applied to a state machine.
 
-Start with `Consensus` (consensus.py): it proposes commands, waits for read barriers, and transfers leadership. A
-proposal goes from there through `RaftNode` (node.py), which writes and sends it, to `Applier` (applier.py). This
-package must never promise anything to a client or to another node before it is on disk, and it does not know what a
-command means.
+Start with `Consensus` (consensus.py), which proposes commands, waits for read barriers and transfers leadership.
+The work is split across three threads, so that a slow disk does not block request handling:
+
+* The **event loop** runs `Consensus` and all networking (peers.py, transport.py). It also drives state transfers
+  (checkpoint_sender.py, checkpoint_receiver.py), whose file I/O runs on worker threads.
+* The **Raft thread** runs `RaftNode` (node.py). It owns the Raft core (raft-rs), and writes the log (log.py).
+* The **applier thread** runs `Applier` (applier.py), which applies committed entries to the state machine.
+
+This package must never acknowledge anything to a client or a peer before it is on disk. Except for membership changes,
+it does not interpret commands.
 """
 
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry, StateMachine

@@ -1,6 +1,8 @@
-"""The applier: one thread that applies committed entries to the state machine.
+"""The applier thread, which applies committed entries to the state machine in log order.
 
-`StateMachine` is the interface that the replicated state provides.
+The Raft thread submits entries to a queue, so that a slow apply does not delay heartbeats or log writes. Each command
+produces an outcome (its result or failure), which the applier reports through a callback on its own thread.
+`StateMachine` is the interface that the replicated state implements.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class CommittedEntry(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointMetadata:
-    """The log position of a checkpoint, and the membership there. None: no membership is replicated yet."""
+    """A checkpoint's log position, and the membership at that position (None if none was replicated yet)."""
 
     index: int
     term: int
@@ -43,7 +45,7 @@ class CheckpointMetadata:
 
 
 class StateMachine(Protocol):
-    """The replicated state. All methods except `create_checkpoint` are called on the applier's thread."""
+    """The replicated state. All methods except `create_checkpoint` are called on the applier thread."""
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -54,7 +56,7 @@ class StateMachine(Protocol):
     def membership(self) -> Membership | None:
         """The membership as of the last applied entry, or None if none is replicated yet.
 
-        A returned object never changes. After a change there is a new object.
+        The returned object is never modified. Each change creates a new one.
         """
         ...
 
@@ -63,12 +65,12 @@ class StateMachine(Protocol):
     ) -> list[tuple[int, Outcome]]:
         """Apply entries in order. Return (proposal_id, outcome) for their commands, in order.
 
-        Only the outcomes of the proposals in `awaited_ids` are needed. None: all are.
+        Outcomes are only required for the proposals in `awaited_ids`, or for all proposals if it is None.
         """
         ...
 
     def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
-        """Write the whole state to `directory`, which must not exist, and return its log position. Any thread."""
+        """Write the whole state to `directory`, which must not exist, and return its log position. Thread-safe."""
         ...
 
     def install_checkpoint(self, directory: Path) -> None:
@@ -88,7 +90,7 @@ Outcomes = Sequence[tuple[int, Outcome]]
 # Called with (applied index, membership as of that index, outcomes to report afterwards).
 OnMembership = Callable[[int, Membership | None, Outcomes], None]
 _NEVER = 1 << 64
-# Waiting batches are merged up to this size: a store write costs more per batch than per byte.
+# Queued batches are merged up to this size, because the fixed cost of a store write outweighs its cost per byte.
 MERGED_BYTES = 1 << 20
 _STOP_TIMEOUT_S = 10.0
 _log = structlog.get_logger("raft")
@@ -99,15 +101,20 @@ class _EntryBatch(NamedTuple):
     size: int
 
 
-# A function runs between the batches. None: stop.
+# A callable is run between batches. None stops the thread.
 _QueueItem = _EntryBatch | Callable[[], None] | None
 
 
 class Applier:
-    """Applies entries in order, reports their outcomes, and wakes the Raft thread when it asked for that.
+    """Applies entries in order on its own thread, and reports their outcomes. All callbacks run on that thread.
 
-    The queue has a bound in bytes. Callers must check `can_accept_entries` before they submit.
-    `awaited_ids` has the proposals whose callers wait. Another thread may change it. None: all outcomes are reported.
+    Args:
+        applied: the index of the last entry that `state` has already applied.
+        max_bytes: the queue size limit. Callers must check `can_accept_entries` before they submit.
+        on_membership: called instead of `on_outcomes` when the membership may have changed.
+        wake: wakes the Raft thread when it is waiting for queue capacity or for an index to be applied.
+        awaited_ids: the proposals that have a waiting caller, or None to report all outcomes. Another thread may
+            modify it.
     """
 
     def __init__(
@@ -122,9 +129,10 @@ class Applier:
         on_fatal: Callable[[BaseException], None],
         awaited_ids: Container[int] | None = None,
     ) -> None:
+        """Set up the queue through which the Raft thread passes committed entries to the applier thread."""
         self._state = state
         self._awaited_ids = awaited_ids
-        # The last applied index. Only the applier's thread writes it.
+        # The last applied index. Only the applier thread writes it.
         self.applied = applied
         self.timer = OperationTimer()
         self._max_bytes = max_bytes
@@ -134,11 +142,14 @@ class Applier:
         self._wake = wake
         self._on_fatal = on_fatal
         self._queue: queue.SimpleQueue[_QueueItem] = queue.SimpleQueue()
-        # At most one item: one that was taken from the queue but cannot be merged into the current batch.
+        # Holds at most one item, which was dequeued but could not be merged into the current batch.
         self._deferred: list[_QueueItem] = []
+        # Running totals. Their difference is the backlog, which `max_bytes` limits.
         self._submitted_bytes = 0
         self._applied_bytes = 0
+        # Call `wake` once this index is applied.
         self._wake_index = _NEVER
+        # Whether the Raft thread is waiting for the backlog to shrink.
         self._capacity_awaited = False
         # Set by `start`. Tests that call `process_next_item` directly have no thread.
         self._thread: threading.Thread | None = None
@@ -149,7 +160,7 @@ class Applier:
         self._thread.start()
 
     def stop(self) -> None:
-        """Apply everything that was submitted, then end the thread. Gives up after a timeout if the store hangs."""
+        """Apply everything that was submitted, then stop the thread. Gives up after a timeout if the store hangs."""
         self._queue.put(None)
         if self._thread is not None:
             self._thread.join(_STOP_TIMEOUT_S)
@@ -163,18 +174,18 @@ class Applier:
         return self._submitted_bytes == self._applied_bytes
 
     def submit(self, entries: Sequence[CommittedEntry], size_bytes: int) -> None:
-        """Queue the next entries of the log. `size_bytes` is their total size in bytes."""
+        """Queue the next committed entries, whose total size is `size_bytes`. Called on the Raft thread."""
         self._submitted_bytes += size_bytes
         self._queue.put(_EntryBatch(entries, size_bytes))
 
     def install_checkpoint(self, directory: Path, on_done: Callable[[bool], None]) -> None:
-        """Queue a checkpoint that replaces the state. `on_done` learns on the applier's thread whether it was valid."""
+        """Queue a checkpoint to replace the state. The applier thread calls `on_done` with whether it was valid."""
 
         def install_and_report() -> None:
             try:
                 self._state.install_checkpoint(directory)
             except DamagedStore as error:
-                # The damage probably comes from the sender's disk, which must not take a second store out of service.
+                # The damage probably comes from the sender's disk, and must not take this node out of service too.
                 _log.error("a received checkpoint is damaged, and was not installed", detail=error.fields["detail"])
                 on_done(False)
                 return
@@ -185,7 +196,7 @@ class Applier:
         self._queue.put(install_and_report)
 
     def request_sync(self, on_synced: Callable[[int], None]) -> None:
-        """Make the applied entries durable. `on_synced` is called with their last index on the applier's thread."""
+        """Make the applied entries durable. The applier thread then calls `on_synced` with their last index."""
         self._queue.put(lambda: on_synced(self._state.sync_applied_entries()))
 
     def wake_when_applied(self, index: int | None) -> None:
@@ -213,11 +224,11 @@ class Applier:
         try:
             while self.process_next_item():
                 pass
-        except BaseException as error:  # noqa: BLE001 - an entry may be half applied, so the process must end
+        except BaseException as error:  # noqa: BLE001 - an entry may be half applied, so the process must exit
             self._on_fatal(error)
 
     def _apply_queued_batches(self, batch: _EntryBatch) -> None:
-        """Apply a batch, together with the batches that follow it in the queue."""
+        """Merge `batch` with the batches queued behind it, apply them, and wake the Raft thread if it is waiting."""
         entries = list(batch.entries)
         size = batch.size
         while size < MERGED_BYTES and not self._queue.empty():
@@ -227,6 +238,7 @@ class Applier:
                 break
             entries.extend(item.entries)
             size += item.size
+
         if entries[0].index <= self.applied:
             # A checkpoint that was installed in the meantime contains these entries already.
             entries = [entry for entry in entries if entry.index > self.applied]
@@ -243,6 +255,7 @@ class Applier:
                     start = position + 1
             if start < len(entries):
                 self._apply_entries(entries[start:])
+
         self._applied_bytes += size
         if self.applied >= self._wake_index or self._capacity_awaited:
             self._capacity_awaited = False

@@ -1,8 +1,12 @@
-"""Receives checkpoints from the leader, one at a time, and resumes interrupted transfers.
+"""The follower's side of a state transfer: receives a checkpoint of the leader's store, and has it installed.
 
-A file is written as `<directory>/<checkpoint id>/NAME.part`. After it is complete, verified and synced, it is renamed
-to NAME. So a file called NAME is always complete. A crash may tear a `.part` file. The checksum of the whole file
-detects that, and only that file is transferred again.
+The leader first offers a checkpoint, and the follower reports the files that it already has, so that an interrupted
+transfer can resume. `CheckpointReceiver` runs on the event loop. `CheckpointStagingArea` and `CheckpointWriter` do the
+file I/O on a dedicated checkpoint thread.
+
+Each file is written as `<directory>/<checkpoint id>/NAME.part`, and renamed to NAME once it is complete, verified and
+synced. So a file called NAME is always complete. A crash may tear a `.part` file, but the file's checksum detects
+that, and only that file is transferred again.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ import structlog
 from quiesce import reasons
 from quiesce.errors import DiskFailed, InvalidRequest, NotLeader, is_error
 from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
+from quiesce.text import format_size
 from quiesce_core._native import describe_snapshot
 from quiesce_node.raft.checkpoint_sender import compute_file_crc, list_files, sum_file_sizes
 from quiesce_node.raft.disk import Disk, call_with_disk_errors
@@ -38,14 +43,14 @@ _SYNC_BYTES = 8 << 20
 T = TypeVar("T")
 # Called with (directory, message, index) of a complete checkpoint. Returns whether it was installed.
 InstallCheckpoint = Callable[[Path, bytes, int], Awaitable[bool]]
-# Checks that there is free space for this many more bytes. Raises DiskFull if not.
+# Raises DiskFull unless the given number of additional bytes fits on the disk.
 CheckFreeSpace = Callable[[int], None]
 
 
 class CheckpointReceiver:
     """Receives checkpoints from the leader and passes them to the Raft node.
 
-    `leader` returns the id of the leader that this node knows, or 0.
+    `leader` returns the id of the current leader, or 0 if it is unknown.
     """
 
     def __init__(
@@ -57,26 +62,29 @@ class CheckpointReceiver:
         install: InstallCheckpoint,
         options: ConsensusOptions,
     ) -> None:
+        """Set up the follower's side of state transfers, staging files in `directory`. `leader` returns a node id."""
         self._node_id = node_id
         self._directory = directory
         self._leader = leader
         self._install = install
         self._options = options
         self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space)
-        # A single thread: the last writes of a cancelled transfer finish before the next transfer starts.
+        # A single thread ensures that the last writes of a cancelled transfer finish before the next one starts.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="quiesce-checkpoint")
         self._receiving: asyncio.Task[None] | None = None
         self._installing: asyncio.Task[bool] | None = None
+        # The timer that deletes the files of an abandoned transfer.
         self._expiry: asyncio.TimerHandle | None = None
         self._running = False
+        # The free space that a transfer requires, if the last check found too little. Otherwise 0.
         self._needed_free_bytes = 0
         self._space_checked_at_s = 0.0
 
     @property
     def needed_free_bytes(self) -> int:
-        """The free space that a recently refused checkpoint needs, with the reserve; or 0.
+        """The free space, including the reserve, needed for a checkpoint that recently did not fit. Otherwise 0.
 
-        The number expires, because the next checkpoint is smaller if an operator has dropped a database.
+        The value expires, because the next checkpoint will be smaller if an operator has dropped a database.
         """
         is_recent = self._options.monotonic() - self._space_checked_at_s < _SPACE_CHECK_TTL_S
         return self._needed_free_bytes if is_recent else 0
@@ -87,7 +95,7 @@ class CheckpointReceiver:
         self._schedule_expiry()
 
     async def stop(self) -> None:
-        """Cancel the running transfer. The received files stay."""
+        """Cancel the running transfer, but keep the files received so far."""
         self._running = False
         if self._expiry is not None:
             self._expiry.cancel()
@@ -98,18 +106,20 @@ class CheckpointReceiver:
         self._executor.shutdown(wait=False)
 
     async def wait_for_installation(self) -> None:
-        """Wait until a running installation has ended, or has timed out."""
+        """Wait until a running installation finishes, for at most `checkpoint_stall_s`."""
         if self._installing is not None:
             await asyncio.wait([self._installing], timeout=self._options.checkpoint_stall_s)
 
     async def accept_offer(self, sender: int, offer: StateOffer) -> ReceivedState:
-        """Return which parts of a checkpoint of node `sender` this node has already.
+        """Prepare to receive a checkpoint from node `sender`, and return the parts that this node already has.
+
+        Any running transfer is cancelled.
 
         Raises:
             NotLeader: another node is the leader.
             NodeOverloaded: another checkpoint is being installed.
-            DiskFull: there is not enough free space for it.
-            InvalidRequest, DiskFailed: it cannot be received.
+            DiskFull: the checkpoint does not fit on the disk.
+            InvalidRequest, DiskFailed: the offer is malformed, or a disk operation failed.
         """
         await self._preempt_transfer(sender)
         received = await self._run_in_disk_thread(self._staging.prepare_for_offer, offer)
@@ -125,13 +135,15 @@ class CheckpointReceiver:
         return received
 
     async def receive(self, sender: int, chunks: AsyncIterator[StateChunk]) -> None:
-        """Receive the missing parts of a checkpoint of node `sender`, and return after it is installed.
+        """Receive the missing parts of a checkpoint from node `sender`, and return once it is installed.
+
+        The first chunk is a header that contains Raft's snapshot message. Any running transfer is cancelled.
 
         Raises:
             NotLeader: another node is the leader.
             NodeOverloaded: another checkpoint is being installed, or the sender has started a new attempt.
-            DiskFull: there is not enough free space for it.
-            InvalidRequest, DiskFailed: it cannot be received.
+            DiskFull: the checkpoint does not fit on the disk.
+            InvalidRequest, DiskFailed: the chunks are invalid or incomplete, or a disk operation failed.
         """
         header = (await self._read_next_chunk(chunks)).header
         try:
@@ -139,9 +151,12 @@ class CheckpointReceiver:
         except ValueError as error:
             raise InvalidRequest(detail=str(error)) from error
         if author != sender:
-            raise InvalidRequest(detail=f"node {sender} sends a checkpoint of node {author}")
+            raise InvalidRequest(detail=f"node {sender} sent a checkpoint that was created by node {author}")
+
         await self._preempt_transfer(sender)
-        receiving = self._receiving = asyncio.create_task(self._receive_chunks(header, chunks))
+        # Use a separate task, so that a newer transfer can cancel this one.
+        receiving = asyncio.create_task(self._receive_chunks(header, chunks))
+        self._receiving = receiving
         try:
             await asyncio.wait([receiving])
         finally:
@@ -153,6 +168,7 @@ class CheckpointReceiver:
             raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
+
         # The sender may have found damage in its store during the transfer.
         self._options.check_store_sender(sender)
         # The installation continues even if this call is cancelled.
@@ -179,9 +195,9 @@ class CheckpointReceiver:
             self._installing = None
 
     async def _preempt_transfer(self, sender: int) -> None:
-        """Cancel a running transfer that the leader restarts, or that a former leader started.
+        """Check that `sender` may start a transfer, and cancel any earlier one from it or from a former leader.
 
-        The cancelled transfer may still have work queued on the thread. That work runs before the work of the new one.
+        The cancelled transfer may still have work queued on the checkpoint thread, which runs before any new work.
         """
         leader = self._leader()
         if leader not in (0, sender):
@@ -201,6 +217,8 @@ class CheckpointReceiver:
             raise InvalidRequest(detail="the checkpoint is incomplete: the transfer ended too early") from error
 
     async def _run_in_disk_thread(self, function: Callable[..., T], *args: object) -> T:
+        """Run `function` on the checkpoint thread. After a disk error, discard all received files."""
+
         def call_with_cleanup() -> T:
             try:
                 return function(*args)
@@ -208,7 +226,7 @@ class CheckpointReceiver:
                 # Files that the disk failed to write cannot be trusted, and the log needs the free space.
                 self._staging.clear()
                 if not is_error(error, reasons.no_space_on_device):
-                    # The log is on the same disk.
+                    # Any other disk error is fatal, because the Raft log is on the same disk.
                     self._options.on_fatal(error)
                 raise
 
@@ -225,7 +243,10 @@ class CheckpointReceiver:
             self._needed_free_bytes = reserve + needed_bytes
             _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + needed_bytes)
             raise reasons.disk_full(
-                node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes
+                node_id=self._node_id,
+                path=self._directory,
+                free=format_size(free),
+                reserve=format_size(reserve + needed_bytes),
             )
 
     def _schedule_expiry(self) -> None:
@@ -243,7 +264,7 @@ class CheckpointReceiver:
 
 
 class CheckpointStagingArea:
-    """The directory for incoming checkpoints, one at a time.
+    """The directory in which incoming checkpoints are assembled, one at a time. Used on the checkpoint thread.
 
     Every method may raise DiskFailed. Then the received files cannot be trusted, and the caller must remove them
     (`clear`).
@@ -255,7 +276,7 @@ class CheckpointStagingArea:
         self._check_free_space = check_free_space
 
     def prepare_for_offer(self, offer: StateOffer) -> ReceivedState:
-        """Prepare for a checkpoint, and return which parts of it this node has. All other files are removed.
+        """Return the parts of the offered checkpoint that were already received, and delete all other files.
 
         Raises:
             InvalidRequest: the checkpoint id is malformed.
@@ -266,7 +287,8 @@ class CheckpointStagingArea:
             self._reuse_earlier_files(offer, directory)
         self._remove_other_checkpoints(directory)
         received = self._scan_received_files(directory)
-        self._check_free_space(offer.total_bytes - (sum_file_sizes(directory) if directory.exists() else 0))
+        received_bytes = sum_file_sizes(directory) if directory.exists() else 0
+        self._check_free_space(offer.total_bytes - received_bytes)
         return received
 
     def open_writer(self, checkpoint_id: str, size_bytes: int) -> CheckpointWriter:
@@ -280,12 +302,12 @@ class CheckpointStagingArea:
         )
 
     def clear(self) -> None:
-        """Remove everything."""
+        """Delete all received files."""
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _get_checkpoint_path(self, checkpoint_id: str) -> Path:
         if not _CHECKPOINT_ID.fullmatch(checkpoint_id):
-            raise InvalidRequest(detail=f"`{checkpoint_id}` is not the id of a checkpoint")
+            raise InvalidRequest(detail=f"`{checkpoint_id}` is not a valid checkpoint id")
         return self._directory / checkpoint_id
 
     def _reuse_earlier_files(self, offer: StateOffer, directory: Path) -> None:
@@ -311,6 +333,7 @@ class CheckpointStagingArea:
                     shutil.rmtree(entry, ignore_errors=True)
 
     def _scan_received_files(self, directory: Path) -> ReceivedState:
+        """List the complete files, and one partial file to resume. Any other partial files are deleted."""
         received = ReceivedState()
         for name, path in list_files(directory):
             if not name.endswith(_PART_SUFFIX):
@@ -327,7 +350,7 @@ class CheckpointWriter:
     """Writes the files of a checkpoint as their chunks arrive.
 
     Raises:
-        InvalidRequest: the chunks are damaged, out of order, or have the wrong total size. Earlier files stay.
+        InvalidRequest: the chunks are damaged, out of order, or have the wrong total size. Complete files are kept.
         DiskFull: there is not enough free space.
         DiskFailed: a disk operation failed.
     """
@@ -353,7 +376,7 @@ class CheckpointWriter:
         if self._descriptor is None:
             self._open_file(chunk.file_name)
         if chunk.file_name != self._name or chunk.offset != self._offset:
-            raise InvalidRequest(detail=f"a chunk of {chunk.file_name} at {chunk.offset} is out of order")
+            raise InvalidRequest(detail=f"the chunk of {chunk.file_name} at offset {chunk.offset} is out of order")
         assert self._descriptor is not None  # noqa: S101 - opened above
         self._disk.write(self._descriptor, chunk.data, self._part_path)
         self._crc = zlib.crc32(chunk.data, self._crc)
@@ -366,7 +389,7 @@ class CheckpointWriter:
             self._check_free_space(0)
 
     def abort(self) -> None:
-        """Close the open file, if any. Its content stays."""
+        """Close the open file, if any, without deleting it."""
         if self._descriptor is not None:
             self._disk.close(self._descriptor)
             self._descriptor = None
@@ -376,11 +399,13 @@ class CheckpointWriter:
         return self.directory / (self._name + _PART_SUFFIX)
 
     def _open_file(self, name: str) -> None:
+        """Open the `.part` file for `name`. If an earlier attempt left one, continue at its end."""
         parts = PurePosixPath(name).parts
         if not parts or name.startswith("/") or ".." in parts or name.endswith(_PART_SUFFIX):
-            raise InvalidRequest(detail=f"`{name}` is not the name of a file in a checkpoint")
+            raise InvalidRequest(detail=f"`{name}` is not a valid checkpoint file name")
         if (self.directory / name).exists():
             raise InvalidRequest(detail=f"{name} was already received")
+
         self._name = name
         self._offset = 0
         self._crc = 0
@@ -403,7 +428,7 @@ class CheckpointWriter:
         if crc != self._crc:
             self.abort()
             self._disk.remove(self._part_path)
-            raise InvalidRequest(detail=f"{self._name} was damaged; the transfer of this file starts again")
+            raise InvalidRequest(detail=f"{self._name} was damaged and will be transferred again")
         # This also syncs data that an earlier process wrote to the file.
         self._sync_file()
         self.abort()
@@ -412,12 +437,9 @@ class CheckpointWriter:
     def _finish_checkpoint(self) -> None:
         files = list_files(self.directory)
         size = sum(path.stat().st_size for _, path in files)
-        if (
-            self._descriptor is not None
-            or size != self._total_bytes
-            or any(name.endswith(_PART_SUFFIX) for name, _ in files)
-        ):
-            raise InvalidRequest(detail=f"{size} bytes of a checkpoint of {self._total_bytes} bytes were received")
+        has_partial_file = self._descriptor is not None or any(name.endswith(_PART_SUFFIX) for name, _ in files)
+        if has_partial_file or size != self._total_bytes:
+            raise InvalidRequest(detail=f"the checkpoint is incomplete: received {size} of {self._total_bytes} bytes")
         _sync_tree(self.directory, self._disk)
         self._disk.sync_directory(self.directory.parent)
         self.complete = True

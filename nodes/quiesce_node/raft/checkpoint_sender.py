@@ -1,6 +1,10 @@
-"""State transfer to followers that lag too far: makes checkpoints, sends them, and resumes interrupted transfers.
+"""The leader's side of a state transfer: creates checkpoints of the store, and sends them to followers.
 
-A follower first reports which parts of a checkpoint it has. Only the others are sent.
+A follower needs a checkpoint if it is new, is repairing its store, or needs entries that the log no longer contains.
+It first reports which parts it already has, so an interrupted transfer resumes where it stopped.
+
+A checkpoint is "superseded" once the log has been compacted past it, because a follower could then no longer catch up
+from it. `CheckpointSender` runs on the event loop, and does its file I/O on worker threads.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from quiesce_node.raft.transport import call_peer, open_peer_call
 
 _log = structlog.get_logger(__name__)
 PAUSE_AFTER_FAILURE_S = 2.0
-# Each attempt for a follower with a full disk makes a new checkpoint.
+# Retry less often if the follower's disk is full, because each attempt creates a new checkpoint.
 PAUSE_AFTER_DISK_FULL_S = 8.0
 # Maximum number of earlier checkpoints that a follower may resume from.
 _MAX_EARLIER_CHECKPOINTS = 8
@@ -43,16 +47,18 @@ class _OutgoingTransfer(NamedTuple):
 
 
 class CheckpointSender:
-    """Makes checkpoints below `directory` and sends them. Used on the event loop.
+    """Creates checkpoints under `directory` and sends them to followers. Used on the event loop.
 
-    A checkpoint is deleted after it was installed, after the log no longer reaches back to it (`supersede_checkpoint`),
-    or after no follower has used it for `checkpoint_keep_s`. Until then an interrupted transfer can be resumed.
+    A checkpoint is deleted once it is installed, superseded, or unused for `checkpoint_keep_s`. Until then, an
+    interrupted transfer can be resumed.
 
     Args:
-        hello: how this node introduces itself.
-        get_address: returns where a node receives calls of other nodes. Raises ConnectionError if it is unknown.
-        get_match_index: returns the last entry that a node has acknowledged to this leader, or that the leader has.
-        on_delivered: called with a node that has got all files, and installs them now.
+        hello: identifies this node to its peers.
+        get_address: returns a node's internal address. Raises ConnectionError if the node is unknown.
+        get_match_index: returns the last index that a node has acknowledged, or that the leader itself has stored.
+        on_removed: called with the index of a deleted checkpoint, or with None if a checkpoint could not be created.
+        on_delivered: called with the id of a follower that has received all files and is installing them.
+        on_sent: called at the end of a transfer, with the follower's id and whether it installed the checkpoint.
     """
 
     def __init__(
@@ -69,6 +75,7 @@ class CheckpointSender:
         on_delivered: Callable[[int], None],
         on_sent: Callable[[int, bool], None],
     ) -> None:
+        """Set up the leader's side of state transfers. The `on_*` callbacks report their progress to Raft."""
         self._hello = hello
         self._get_address = get_address
         self._get_match_index = get_match_index
@@ -83,19 +90,20 @@ class CheckpointSender:
         # Shared by all transfers.
         self._throttle = Throttle(options.checkpoint_rate, options.monotonic)
         self._slots = asyncio.Semaphore(options.max_state_transfers)
+        # The checkpoints that are available for sending, by log index.
         self._checkpoints: dict[int, OutgoingCheckpoint] = {}
-        # The newest checkpoint that the log no longer reaches back to. It is kept until the next one is made, to find
-        # the files that both share.
+        # The newest superseded checkpoint. It is kept until the next one is created, to find the files they share.
         self._superseded: OutgoingCheckpoint | None = None
+        # The transfer to each follower, by node id.
         self._transfers: dict[int, _OutgoingTransfer] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start_checkpoint(self) -> None:
-        """Make a checkpoint of the current state."""
+        """Start creating a checkpoint of the current state in the background."""
         self._spawn_task(self._create_checkpoint())
 
     def start_transfer(self, peer_id: int, index: int, message: bytes) -> None:
-        """Send the checkpoint of `index`, and the Raft message that belongs to it.
+        """Start sending the checkpoint at `index`, together with its Raft snapshot message.
 
         A running transfer to `peer_id` is cancelled.
         """
@@ -103,11 +111,11 @@ class CheckpointSender:
             previous.task.cancel()
         task = self._spawn_task(self._send_and_report(peer_id, index, message))
         self._transfers[peer_id] = _OutgoingTransfer(index, task)
-        # A task that is cancelled before its first step runs no `finally` clause.
+        # Use a callback, because a task that is cancelled before it starts never runs its `finally` clauses.
         task.add_done_callback(lambda _: self._report_result(peer_id, task, installed=False))
 
     def supersede_checkpoint(self, index: int) -> None:
-        """Stop sending a checkpoint, because the log no longer reaches back to it."""
+        """Stop sending a checkpoint, because the log has been compacted past it."""
         checkpoint = self._checkpoints.pop(index, None)
         if checkpoint is None:
             return
@@ -118,7 +126,10 @@ class CheckpointSender:
                 transfer.task.cancel()
 
     async def release_checkpoint(self, checkpoint_id: str) -> bool:
-        """Free the old tables of a checkpoint, and return whether it exists. Its followers keep their files."""
+        """Release a checkpoint to free the obsolete tables that it pins. Return whether the checkpoint exists.
+
+        A checkpoint that is being sent is superseded first, so that followers can reuse the files they have received.
+        """
         for checkpoint in [*self._checkpoints.values(), self._superseded]:
             if checkpoint is not None and checkpoint.checkpoint_id == checkpoint_id:
                 if checkpoint.active_transfers and checkpoint is not self._superseded:
@@ -157,6 +168,10 @@ class CheckpointSender:
         return task
 
     async def _create_checkpoint(self) -> None:
+        """Create a checkpoint on a worker thread, and register it for sending.
+
+        Success is reported through `on_created`, and failure through `on_removed(None)`.
+        """
         previous = max(self._checkpoints.values(), key=lambda candidate: candidate.index, default=self._superseded)
         started_at = self._options.monotonic()
         try:
@@ -165,17 +180,19 @@ class CheckpointSender:
             if isinstance(error, DamagedStore):
                 self._options.on_fatal(error)
             is_unexpected = not isinstance(error, QuiesceError | OSError)
-            _log.error("checkpoint for a follower failed", error=str(error), exc_info=is_unexpected)
-            # Pause before the next attempt: the follower asks with every heartbeat.
+            _log.error("could not create a checkpoint for a follower", error=str(error), exc_info=is_unexpected)
+            # Pause before allowing a retry, because the follower asks again with every heartbeat.
             await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
             self._on_removed(None)
             return
+
         _log.info(
-            "checkpoint made",
+            "checkpoint created",
             **checkpoint.log_fields,
             milliseconds=round((self._options.monotonic() - started_at) * 1000),
         )
         if checkpoint.index in self._checkpoints:
+            # Discard the duplicate.
             self._spawn_task(asyncio.to_thread(checkpoint.remove))
         else:
             self._checkpoints[checkpoint.index] = checkpoint
@@ -210,7 +227,12 @@ class CheckpointSender:
             checkpoint.used_at = self._options.monotonic()
 
     async def _stream_checkpoint(self, peer_id: int, checkpoint: OutgoingCheckpoint, message: bytes) -> bool:
-        """Send the parts of a checkpoint that the follower lacks, and wait until it is installed."""
+        """Offer a checkpoint to a follower, stream the parts that it is missing, and wait for it to install them.
+
+        `message` is Raft's snapshot message for the checkpoint. Progress is reported to `pacer`, which throttles
+        client writes if they outpace the transfer. Return whether the follower installed the checkpoint. Errors are
+        logged instead of raised.
+        """
         stall_s = self._options.checkpoint_stall_s
         sent_bytes = 0
         is_delivered = False
@@ -229,6 +251,7 @@ class CheckpointSender:
             self.pacer.begin_attempt(
                 peer_id, checkpoint.checkpoint_id, store_bytes=checkpoint.total_bytes, missing_bytes=missing_bytes
             )
+
             async with open_peer_call(peer_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
                 header = StateChunk.Header(
                     message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
@@ -236,12 +259,14 @@ class CheckpointSender:
                 await call.send(StateChunk(header=header), timeout_s=stall_s)
                 chunks = read_missing_chunks(checkpoint.directory, self._options.checkpoint_chunk_bytes, received)
                 while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
-                    # A chunk waits for the earlier ones. So a round that ends during the wait uses none of the rate.
+                    # Wait for earlier chunks before reserving this one, so that a transfer that is cancelled while
+                    # waiting uses none of the bandwidth limit.
                     await asyncio.sleep(self._throttle.reserve_bytes(0))
                     self._throttle.reserve_bytes(len(chunk.data))
                     await call.send(chunk, timeout_s=stall_s)
                     sent_bytes += len(chunk.data)
                     self.pacer.record_sent(peer_id, len(chunk.data))
+
                 is_delivered = True
                 self._on_delivered(peer_id)
                 self.pacer.begin_installation(peer_id)
@@ -253,13 +278,14 @@ class CheckpointSender:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
             self.pacer.record_failure(peer_id, error)
             if is_error(error, reasons.disk_full):
-                # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
+                # The checkpoint would pin obsolete tables forever, and a later one may be smaller after a drop.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)
             elif is_delivered and is_error(error, reasons.node_overloaded) and checkpoint.active_transfers == 1:
-                # The follower has rejected the complete checkpoint, which may be damaged.
+                # The follower rejected the complete checkpoint, so it may be damaged.
                 await self._remove_checkpoint(checkpoint)
             return False
+
         self.pacer.record_installed(peer_id, self._get_match_index(self._hello.from_node_id))
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)
         return True
@@ -299,8 +325,8 @@ class OutgoingCheckpoint:
     total_bytes: int
     # The files that it shares with earlier checkpoints, by checkpoint id, the newest first.
     shared_files: dict[str, frozenset[str]] = field(default_factory=dict)
-    # The number of running transfers, and the time when the last one ended.
     active_transfers: int = 0
+    # The monotonic time at which the last transfer ended.
     used_at: float = 0.0
 
     @property
@@ -310,11 +336,11 @@ class OutgoingCheckpoint:
 
     @property
     def log_fields(self) -> dict[str, object]:
-        """Its description in the log of the daemon."""
+        """The fields that describe this checkpoint in log messages."""
         return {"index": self.index, "checkpoint": self.checkpoint_id, "bytes": self.total_bytes}
 
     def build_offer(self) -> StateOffer:
-        """Return the offer that a follower gets before any data."""
+        """Return the offer that is sent to a follower before any data."""
         return StateOffer(
             checkpoint_id=self.checkpoint_id,
             total_bytes=self.total_bytes,
@@ -332,10 +358,10 @@ class OutgoingCheckpoint:
 def create_outgoing_checkpoint(
     state: StateMachine, directory: Path, previous: OutgoingCheckpoint | None
 ) -> OutgoingCheckpoint:
-    """Make a checkpoint of the current state below `directory`, and compare it with the previous one. Blocking.
+    """Create a checkpoint under `directory`, and find the files that it shares with `previous`. Blocking.
 
     Raises:
-        Exception: any error of the state machine. No files remain.
+        Exception: any error from the state machine. No files are left behind.
     """
     checkpoint_id = secrets.token_hex(16)
     path = directory / checkpoint_id
@@ -351,8 +377,10 @@ def create_outgoing_checkpoint(
 
 
 def _collect_shared_files(shared_names: frozenset[str], previous: OutgoingCheckpoint) -> dict[str, frozenset[str]]:
-    # If a file is the same in this checkpoint and in `previous`, and the same in `previous` and in an older one, then
-    # it is also the same in this checkpoint and in the older one.
+    """Map each earlier checkpoint to the files that it shares with the new one.
+
+    Sharing is transitive, so the result follows from `shared_names`, the files shared with `previous`.
+    """
     shared_by_id = {previous.checkpoint_id: shared_names}
     for checkpoint_id, names in previous.shared_files.items():
         if len(shared_by_id) < _MAX_EARLIER_CHECKPOINTS:
@@ -375,7 +403,7 @@ def find_shared_files(directory: Path, other_directory: Path) -> frozenset[str]:
     """Return the names of the tables that two checkpoints of one store share as hard links."""
     shared_names = set()
     for name, path in list_files(directory):
-        # The other checkpoint may be deleted at the same time.
+        # The other checkpoint may be deleted concurrently.
         with contextlib.suppress(FileNotFoundError):
             if path.suffix in _IMMUTABLE_SUFFIXES and path.samefile(other_directory / name):
                 shared_names.add(name)
@@ -400,7 +428,7 @@ def count_missing_bytes(directory: Path, received: ReceivedState) -> int:
 
 
 def read_missing_chunks(directory: Path, chunk_bytes: int, received: ReceivedState) -> Iterator[StateChunk]:
-    """Yield the chunks that the receiver does not have yet; `received` lists those that it has.
+    """Read the checkpoint in `directory` in chunks, skipping the data that the follower has already `received`.
 
     The last chunk of each file carries the file's checksum. A final chunk marks the end of the checkpoint.
     """

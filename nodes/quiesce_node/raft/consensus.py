@@ -1,8 +1,16 @@
-"""The consensus of a node, as the rest of the daemon uses it. Runs on the event loop.
+"""The interface between Raft and the rest of the daemon.
 
-The path of a proposal: `Consensus.propose` puts it into the inbox of the Raft thread and waits. `RaftNode` (node.py)
-writes it to the log and sends it to the other nodes. When a majority has it, `Applier` (applier.py) applies it and
-reports the outcome to the caller.
+A proposal is a request to append commands to the log, and an outcome is the result of applying one command.
+A proposal passes through these threads:
+
+1. Event loop: `Consensus.propose` or `propose_writes` registers a future under a new proposal id, and queues the
+   proposal in the Raft thread's inbox.
+2. Raft thread: `RaftNode` (node.py) packs the waiting proposals into an entry, and writes it to the log. The event
+   loop sends the entry to the followers, and queues their acknowledgements in the inbox.
+3. Applier thread: once a quorum has stored the entry, `Applier` (applier.py) applies it and calls `_on_outcomes`.
+4. Event loop: `_resolve_proposals` looks up the future by proposal id, and completes it with the outcomes.
+
+In this file, `_post` passes work to the Raft thread, and `_call_on_loop` passes work back to the event loop.
 """
 
 from __future__ import annotations
@@ -63,25 +71,28 @@ _PROPOSAL_ID_MODULUS = 1 << 64
 _RETRY_MS = 100
 # An entry that is too large for a message would block every follower forever.
 _MAX_COMMAND_BYTES = MESSAGE_BYTES - 2 * MEBIBYTE
+# Uniquely identifies a read barrier: node id, a random number chosen at startup, and a counter.
 _READ_CONTEXT = struct.Struct("<QQQ")
-# A barrier is a round of messages, and costs up to 2 ms of processor time. With eight at a time, each serves fewer
-# readers, and throughput is half of that with two.
+# The maximum number of concurrent read barriers. Each is a round of messages that costs up to 2 ms of CPU time. With
+# eight instead of two, fewer readers share each barrier, and throughput drops by half.
 _MAX_BARRIERS = 2
-# The first waiting proposal of a principal counts as at most this part of the pool: 4 MiB by default.
+# A caller's first pending proposal is charged at most the pool's capacity divided by this number: 4 MiB by default.
 _FIRST_PROPOSAL_DIVISOR = 16
-# Without certificates, all callers are one user. Its writes must not keep out the commands of a backup.
+# Without certificates, all callers are the same user. Commands other than writes use this separate principal, so that
+# heavy writes cannot starve a backup.
 _SOLE_ADMINISTRATOR = Principal(CallerClass.ADMINISTRATOR, SOLE_USER.name)
 
 
 class Consensus:
-    """Replicates commands to a state machine. All methods except the constructor must run on the event loop.
+    """Replicates commands to a state machine. All public methods must be called on the event loop.
 
-    `peers` has the addresses and the reports of the other nodes. `state_transfers` sends checkpoints to them.
+    The constructor only wires the components together; `start` recovers the log and starts the threads. `peers` tracks
+    the other nodes, `state_transfers` sends checkpoints to them, and `state_receiver` receives checkpoints.
 
     Args:
-        members: address of each node id. Used until the state contains a Membership. This node's own
-            address is always used: it is sent to the peers.
-        directory: contains a log, made by `initialise_log`.
+        members: the address of each node, used until the state contains a Membership. This node's own address
+            is always used, because it is advertised to the peers.
+        directory: contains a log created by `initialise_log`.
         on_removed: called on the event loop when this node was removed from the cluster and its vote is no longer
             needed.
     """
@@ -98,6 +109,10 @@ class Consensus:
         options: ConsensusOptions | None = None,
         cluster_name: str = "",
     ) -> None:
+        """Connect the Raft thread, the peer links and the state transfer components. Nothing runs until `start`.
+
+        `members` maps node ids to addresses. `on_removed` is called when this node is removed from the cluster.
+        """
         self.node_id = node_id
         self._directory = directory
         self._state = state
@@ -106,29 +121,33 @@ class Consensus:
         self._thread = RaftThread(self._options)
         # Puts an event into the inbox of the Raft thread. Any thread may call it.
         self._post = self._thread.inbox.put
-        # A random start: an entry from another node, or from before a restart, must not match a waiting caller.
+
+        # Start at a random id, so that entries from other nodes or earlier runs do not match a waiting caller.
         self._proposal_ids = itertools.count(secrets.randbits(64))
-        # The callers that wait for the outcomes of a proposal, by its id.
+        # The future on which each caller awaits its outcomes, by proposal id.
         self._outcome_futures: dict[int, asyncio.Future[Sequence[Outcome]]] = {}
-        # One pool limits both the size and the number of the commands, because each has a minimum size.
+        # This pool limits both the size and the number of pending commands, because each is charged a minimum size.
         self.proposal_bytes = Pool(
             "proposal_bytes",
             self._options.waiting_bytes,
             lambda _, detail: reasons.node_overloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
         )
         self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
-        # The slots of callers who have left, each with the value of `_enqueued_commands` at that time.
+        # Pool slots whose callers timed out or were cancelled, each with `_enqueued_commands` at that moment.
         self._abandoned_slots: deque[tuple[int, Slot]] = deque()
-        # The proposals of the current turn of the event loop.
+        # The proposals collected during the current event loop iteration.
         self._next_proposals: list[RaftEvent] = []
-        # The number of commands that were put into the inbox, or wait for that.
+        # The total number of commands that have been queued for the Raft thread.
         self._enqueued_commands = 0
-        # All readers that wait, those of them whose barrier has not begun, and the number of barriers that have begun.
+
+        # All readers that are waiting for a read barrier.
         self._readers: set[asyncio.Future[int]] = set()
+        # The readers whose barrier has not started yet.
         self._next_readers: set[asyncio.Future[int]] = set()
         self._active_barriers = 0
+
         self._leader_change_event = asyncio.Event()
-        # When the link to each peer has last failed, by the clock of the event loop.
+        # The event loop time at which the link to each peer last failed.
         self._unreachable_at_s: dict[int, float] = {}
         self.peers = Peers(
             node_id=node_id,
@@ -175,8 +194,10 @@ class Consensus:
             options=self._options,
             get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
         )
-        self._started = self._running = False
-        # Whether the Raft thread is stuck in a write. The monitor of the disk sets it.
+
+        self._started = False
+        self._running = False
+        # Whether the Raft thread is stuck in a write. Set by `DiskLatencyMonitor`.
         self.is_disk_hanging = False
         # Set by `start`.
         self._loop: asyncio.AbstractEventLoop
@@ -186,11 +207,11 @@ class Consensus:
     # --- start and stop
 
     async def start(self) -> None:
-        """Recover the log and join the consensus.
+        """Recover the log, start the Raft and applier threads, and connect to the peers.
 
         Raises:
             DamagedLog: the log is damaged, or belongs to another store.
-            DamagedStore: the store is too old, and the log no longer has the entries that it needs next.
+            DamagedStore: the store is so old that the log no longer contains the entries it needs next.
             DiskFailed: a disk operation failed.
         """
         self._loop = asyncio.get_running_loop()
@@ -206,6 +227,10 @@ class Consensus:
         self._running = True
 
     def _recover_node(self) -> None:
+        """Recover the log from disk, and create the applier and the Raft node. Runs on a worker thread.
+
+        The node will run on the Raft thread, so each of its effects is wrapped to run on the event loop.
+        """
         core, log, applied = recover_raft_state(
             self.node_id, self._directory, self._state, self._options, priority=self._priority
         )
@@ -219,6 +244,8 @@ class Consensus:
             on_fatal=self._options.on_fatal,
             awaited_ids=self._outcome_futures,
         )
+
+        # Distinguishes this process's read barriers from any that were started before a restart.
         incarnation = secrets.randbits(64)
         counter = itertools.count()
         self._node = RaftNode(
@@ -247,7 +274,7 @@ class Consensus:
         )
 
     async def stop(self) -> None:
-        """Leave the consensus. Waiting proposals fail with OutcomeUnknown."""
+        """Disconnect from the peers and stop the threads. Pending proposals fail with OutcomeUnknown."""
         if not self._running:
             return
         self._running = False
@@ -265,7 +292,7 @@ class Consensus:
 
     @property
     def peer_handlers(self) -> PeerHandlers:
-        """The answers to the calls of other nodes. They need a running consensus."""
+        """The handlers for calls from other nodes. They must not be used before `start`."""
         return self._service.handlers
 
     # --- proposals
@@ -277,7 +304,7 @@ class Consensus:
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded: the command was not applied and never will be.
-            MembershipChanging: it changes the members, and another change is in progress. Nothing has changed.
+            MembershipChanging: another membership change is still in progress, so this one was not proposed.
             BatchTooLarge: the command does not fit into a message.
             OutcomeUnknown, DeadlineExceeded: the command may have been applied, or may still be applied.
         """
@@ -292,10 +319,11 @@ class Consensus:
     async def propose_writes(self, writes: Sequence[bytes], header: Command, *, timeout_s: float) -> Sequence[Outcome]:
         """Apply independent writes, given as encoded WriteRequests. Return their outcomes in the same order.
 
-        They share a log entry. So an error, as of `propose`, is the same for all. `header` has the other fields
-        of their commands, and gets the `proposal_id`.
+        The writes share a log entry, so any error (see `propose`) applies to all of them. `header` supplies the
+        other fields of each command. Its `proposal_id` is set by this method.
         """
         proposal_id = header.proposal_id = next(self._proposal_ids) % _PROPOSAL_ID_MODULUS
+        # Encoded protobuf fields can be concatenated, so the writes do not have to be decoded to build the entry.
         command_prefix = header.SerializeToString()
         commands = [
             encode_protobuf_field(
@@ -314,29 +342,36 @@ class Consensus:
         timeout_s: float,
         membership_event: Callable[[], None] | None = None,
     ) -> Sequence[Outcome]:
-        """Pass a proposal to the Raft thread, or the event that changes the members, and wait for the outcomes."""
+        """Admit a proposal, queue it for the Raft thread, and wait until it is applied. Return one outcome per command.
+
+        While the proposal is pending, it counts against the caller's (`principal`) fair share of `proposal_bytes`.
+        For a membership change, `membership_event` is queued instead of the proposal itself.
+        """
         if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
         proposal_id, data, commands = proposal
         size = len(data)
         if size > _MAX_COMMAND_BYTES:
             raise BatchTooLarge(size=size, unit="bytes", limit=_MAX_COMMAND_BYTES)
+
         if self._abandoned_slots:
             self._release_abandoned_slots()
         amount = max(size, commands * self._min_command_bytes)
         if not self.proposal_bytes.get_held(principal):
-            # The largest write must also fit beside a user who holds a whole share.
+            # Cap the charge for a first proposal, so that the largest write fits while another user holds a full share.
             amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
         slot = self.proposal_bytes.acquire(principal, amount)
         self.state_transfers.pacer.record_write(size)
+
         if membership_event is None:
             self._enqueued_commands += commands
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
         self._outcome_futures[proposal_id] = outcomes
         self._next_proposals.append(membership_event or proposal)
         if len(self._next_proposals) == 1:
-            # Wait for the end of this turn of the event loop, so that all proposals of this turn share an entry.
+            # Defer to the next event loop iteration, so that concurrent proposals share a log entry.
             self._loop.call_soon(self._post_proposals)
+
         try:
             async with asyncio.timeout(timeout_s):
                 return await outcomes
@@ -345,14 +380,22 @@ class Consensus:
         finally:
             del self._outcome_futures[proposal_id]
             if outcomes.cancelled():
+                # The caller gave up, but the proposal may still be queued, so its slot is released later.
                 self._abandoned_slots.append((self._enqueued_commands, slot))
             else:
                 slot.release()
 
     def _release_abandoned_slots(self) -> None:
-        """A proposal counts until the Raft thread has processed it, even if its caller has left: it needs the disk."""
-        while self._abandoned_slots and self._abandoned_slots[0][0] <= self._node.processed_commands:
-            self._abandoned_slots.popleft()[1].release()
+        """Release the slots of abandoned proposals that the Raft thread has processed.
+
+        Until then a proposal stays charged, because it still has to be written to disk.
+        """
+        while self._abandoned_slots:
+            enqueued_commands, slot = self._abandoned_slots[0]
+            if enqueued_commands > self._node.processed_commands:
+                break
+            self._abandoned_slots.popleft()
+            slot.release()
 
     def _post_proposals(self) -> None:
         for proposal in self._next_proposals:
@@ -360,51 +403,51 @@ class Consensus:
         self._next_proposals.clear()
 
     def check_can_propose(self) -> None:
-        """Check that this node would accept a small write of the current caller now.
+        """Check that this node would accept a small write from the current caller right now.
 
         Raises:
-            NotLeader, NoLeader, NodeOverloaded: it would not.
+            NotLeader, NoLeader, NodeOverloaded: the write would be rejected.
         """
         if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
         pool = self.proposal_bytes
-        # In a pool that is half empty, each user has a share. This saves the exact check for nearly all writes.
+        # While the pool is at most half full, every user has a share left. So nearly all writes skip the exact check.
         if pool.used > pool.capacity // 2:
             self._release_abandoned_slots()
             if not pool.has_share(PRINCIPAL.get(), self._min_command_bytes):
                 raise pool.refuse(PRINCIPAL.get())
 
     def get_write_limit(self) -> float:
-        """Return the bytes per second that clients may write, so that state transfers end. Infinity: no limit."""
+        """Return the write rate limit, in bytes per second, that lets state transfers finish. Infinite if none."""
         return self.state_transfers.pacer.get_write_limit()
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
-        """Return the event that proposes a change of the members."""
+        """Return a callback that proposes a membership change when it is run on the Raft thread."""
         kind, node = parse_membership_change(command.change_membership)
         return lambda: self._node.change_membership(proposal.proposal_id, kind, node, proposal.data)
 
     def _on_outcomes(self, outcomes: Outcomes) -> None:
-        """Report outcomes to their callers. Called on the applier's thread. Followers have no callers."""
+        """Forward outcomes from the applier thread to the event loop, unless no caller is waiting, as on a follower."""
         if self._outcome_futures:
             self._call_on_loop(self._resolve_proposals, outcomes)
 
     def _resolve_proposals(self, outcomes: Outcomes) -> None:
-        """Pass outcomes to the callers that wait for them."""
-        # The commands of a proposal share an entry, so their outcomes come together.
+        """Complete the futures of the callers that are waiting for these outcomes. Runs on the event loop."""
+        # The commands of a proposal share an entry, so their outcomes are adjacent.
         for proposal_id, group in itertools.groupby(outcomes, key=itemgetter(0)):
             future = self._outcome_futures.get(proposal_id)
             if future is not None and not future.done():
                 future.set_result([outcome for _, outcome in group])
 
     def _fail_proposals(self, proposal_ids: Iterable[int], error: QuiesceError) -> None:
-        """Fail some callers. Each gets a new copy of `error`."""
+        """Fail the given proposals. Each caller gets its own copy of `error`."""
         for proposal_id in proposal_ids:
             future = self._outcome_futures.get(proposal_id)
             if future is not None and not future.done():
                 future.set_exception(error.kind(**error.fields))
 
     def build_not_leader_error(self) -> QuiesceError:
-        """Return the error that sends a caller to the leader."""
+        """Return the error that redirects a caller to the leader, or NoLeader if no other leader is known."""
         leader = self._node.status.leader if self._running else 0
         if leader in (0, self.node_id) or leader in self.peers.removed:
             return NoLeader()
@@ -413,11 +456,13 @@ class Consensus:
     # --- reads
 
     async def await_read_barrier(self, *, timeout_s: float) -> int:
-        """Return an index that is applied here and that covers every write acknowledged before the call.
+        """Wait until this node has applied every write acknowledged before the call, and return the applied index.
+
+        A read that follows is linearizable. Concurrent readers share one barrier (a round of Raft's ReadIndex).
 
         Raises:
-            NoLeader: there was no leader until the timeout.
-            DeadlineExceeded: there is a leader, but no majority confirmed it in time, or this node lags.
+            NoLeader: there was no leader when the timeout expired.
+            DeadlineExceeded: there is a leader, but no quorum confirmed it in time, or this node is lagging.
             NodeOverloaded: too many readers are waiting.
         """
         if not self._running:
@@ -426,11 +471,12 @@ class Consensus:
             raise reasons.node_overloaded(
                 node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
             )
+
         reader: asyncio.Future[int] = self._loop.create_future()
         self._readers.add(reader)
         self._next_readers.add(reader)
         if len(self._next_readers) == 1:
-            # Wait for the end of this turn of the event loop, so that all readers of this turn share the barrier.
+            # Defer to the next event loop iteration, so that concurrent readers share the barrier.
             self._loop.call_soon(self._begin_barrier)
         try:
             async with asyncio.timeout(timeout_s):
@@ -444,7 +490,7 @@ class Consensus:
             self._next_readers.discard(reader)
 
     def _begin_barrier(self) -> None:
-        """Begin a barrier for the readers that came since the last one began. They never join an earlier one."""
+        """Start a barrier for newly arrived readers. They cannot join a running one, which may miss recent writes."""
         if self._next_readers and self._active_barriers < _MAX_BARRIERS:
             readers = self._next_readers
             self._next_readers = set()
@@ -452,7 +498,7 @@ class Consensus:
             self._post(WaitingReader(readers))
 
     def _release_readers(self, barriers: Sequence[object], index: int) -> None:
-        """Release the readers of some barriers, because `index` is applied."""
+        """Wake the readers of the completed `barriers` with the applied `index`, and start the next barrier."""
         for readers in cast("Sequence[set[asyncio.Future[int]]]", barriers):
             self._active_barriers -= 1
             for reader in readers:
@@ -463,16 +509,18 @@ class Consensus:
     # --- leadership
 
     async def transfer_leadership(self, target: int, *, timeout_s: float, leaving: bool = False) -> int:
-        """Transfer leadership to node `target`, and return the new leader.
+        """Transfer leadership to node `target`, and return the id of the new leader.
 
-        With `leaving`, do not wait until the successor is elected, and give up as soon as the link to it fails. If all
-        nodes of a cluster stop, no successor is ever elected.
+        This posts the request to the Raft thread, then polls the Raft status until the transfer succeeds or fails.
+
+        `leaving` means that this node is shutting down. The call then returns as soon as the node has stepped down,
+        and gives up if the link to `target` fails, because no successor is ever elected if all nodes are stopping.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader, or it lost leadership and there is no new leader.
             UnknownNode: `target` is not a voter.
             DeadlineExceeded: this node is still the leader. Nothing has changed.
-            Unavailable: with `leaving`, the link to the successor has failed.
+            Unavailable: `leaving` is set, and the link to `target` failed.
         """
         node = self._node
         started_at = self._loop.time()
@@ -482,6 +530,7 @@ class Consensus:
             raise reasons.unknown_node(node_id=target, known=", ".join(map(str, node.status.voters)))
         if target == self.node_id:
             return target
+
         term = node.status.term
         requested = False
 
@@ -505,19 +554,20 @@ class Consensus:
             if not is_leader and status.term == term:
                 # No other node has started a term. This node stepped down because it lost contact with the majority.
                 raise NoLeader
-            # raft-rs gives up after an election timeout if the other node lags or is down.
+
+            # raft-rs aborts the transfer after an election timeout if the target is lagging or down.
             aborted = was_requested and is_leader and not status.transferee
             elapsed_s = self._loop.time() - started_at
             if leaving and self._unreachable_at_s.get(target, 0.0) > started_at:
-                raise Unavailable(addresses=f"node {target}", seconds=elapsed_s, detail="the link to it has failed")
+                raise Unavailable(addresses=f"node {target}", seconds=elapsed_s, detail="the connection failed")
             if aborted or elapsed_s >= timeout_s:
-                raise DeadlineExceeded(operation="The transfer of leadership", seconds=f"{elapsed_s:.3g}")
+                raise DeadlineExceeded(operation="The leadership transfer", seconds=f"{elapsed_s:.3g}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._options.tick_ms / 1000):
                     await self._leader_change_event.wait()
 
     def set_priority(self, priority: int) -> None:
-        """Set the election priority. With equal logs, a node refuses its vote to a candidate of lower priority."""
+        """Set the election priority. If their logs are equal, a node does not vote for a lower-priority candidate."""
         self._priority = priority
         if self._running:
             self._post(lambda: self._node.core.set_priority(priority))
@@ -537,16 +587,17 @@ class Consensus:
     # --- damage in the log
 
     async def scrub_log(self, *, only_last_segment: bool = False, is_store_damaged: bool = False) -> None:
-        """Read the files of the log from the disk. If one is damaged, rewrite the log from memory."""
+        """Verify the log segments on disk. If one is damaged, rewrite the log from memory."""
         segments = await self._run_on_raft_thread(self._node.log.list_segments)
         for segment in segments[-1:] if only_last_segment else segments:
             if not await asyncio.to_thread(segment.is_intact, self._options.disk):
-                # Damage in the store may have ended the applier. The log must then keep all its entries anyway.
+                # A damaged store may have stopped the applier, so do not wait for it. The log must keep all its
+                # entries in that case anyway.
                 durable_index = 0 if is_store_damaged else await self.await_progress()
                 await self._run_on_raft_thread(partial(self._node.repair_log, segment.path, durable_index))
 
     def take_log_repair(self) -> bool:
-        """Return whether the log was rewritten since the last call, at the start or by `scrub_log`."""
+        """Return whether the log was rewritten (at startup or by `scrub_log`) since the last call."""
         was_repaired = self._node.log.was_repaired
         self._node.log.was_repaired = False
         return was_repaired
@@ -554,7 +605,7 @@ class Consensus:
     # --- status
 
     async def await_progress(self) -> int:
-        """Wait until the Raft thread and the applier have processed what is waiting. Return the durable index."""
+        """Wait for the work queued on the Raft and applier threads, sync the store, and return its durable index."""
         index: asyncio.Future[int] = self._loop.create_future()
         self._post(lambda: self._applier.request_sync(partial(self._call_on_loop, _resolve_future, index)))
         return await index
@@ -565,22 +616,22 @@ class Consensus:
             return ConsensusStatus()
         status = self._node.build_status(removed=self.peers.removed)
         if self.is_disk_hanging and status.role == NODE_ROLE_LEADER:
-            # The Raft thread cannot learn that another node was elected. Its old claim would draw clients back here.
+            # The blocked Raft thread cannot notice a new leader. Reporting its stale role would attract clients.
             return replace(status, role=NODE_ROLE_FOLLOWER, leader_id=0, peers={})
         return status
 
     @property
     def fsync_timer(self) -> OperationTimer:
-        """The durations of the writes to the log."""
+        """The timer for log writes."""
         return self._node.log.timer
 
     @property
     def apply_timer(self) -> OperationTimer:
-        """The durations of the apply."""
+        """The timer for applying entries."""
         return self._applier.timer
 
     def probe_disk(self) -> None:
-        """Append a record that changes nothing to the log, so that `fsync_timer` gets a new measurement."""
+        """Append a no-op record to the log, so that `fsync_timer` gets a new measurement."""
         if self._options.accepts_append(SECTOR_BYTES):
             self._post(lambda: self._node.log.append(self._node.log.state.hard_state, []))
 
@@ -602,10 +653,9 @@ class Consensus:
         return await result
 
     def _on_membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
-        """Pass on the membership that the applier reports.
+        """Forward an applied membership from the applier thread to the Raft thread, and from there to the event loop.
 
-        The Raft node processes it first, because it writes the commit index to disk. Only then may other parts act on
-        the change.
+        The Raft thread goes first, because it must persist the commit index before anything else acts on the change.
         """
 
         def propagate_membership() -> None:
@@ -628,7 +678,7 @@ class Consensus:
         )
 
     async def _install_checkpoint(self, directory: Path, message: bytes, index: int) -> bool:
-        """Install a received checkpoint. Return whether the node took it."""
+        """Have the Raft thread install a received checkpoint. Return whether it was accepted."""
         result: asyncio.Future[bool] = self._loop.create_future()
         on_done = partial(self._call_on_loop, _resolve_future, result)
         self._post(lambda: self._node.install_checkpoint(directory, message, index, on_done))
@@ -646,8 +696,9 @@ def _resolve_future(future: asyncio.Future[Result], result: Result) -> None:
 
 
 def encode_protobuf_field(field_number: int, data: bytes) -> bytes:
-    """Encode `data` as a field of a protobuf message. `field_number` is below 16."""
+    """Encode `data` as a length-delimited protobuf field. `field_number` must be below 16, to fit a one-byte tag."""
     length = len(data)
+    # The tag with wire type 2 (length-delimited) is followed by the length as a varint.
     header = bytearray((field_number << 3 | 2,))
     while length > 0x7F:
         header.append(length & 0x7F | 0x80)

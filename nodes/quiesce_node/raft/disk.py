@@ -1,10 +1,10 @@
-"""The disk operations of the log and of incoming checkpoints, and the end of the process after a failure.
+"""Disk operations for the Raft log and incoming checkpoints, and exiting the process after a fatal error.
 
-Tests replace the operations with a disk that fails or loses data.
+Tests replace `Disk` with an implementation that fails or loses data.
 
-If the log lacks entries that the node had acknowledged, the data directory is marked, and the node never starts again.
-Without the mark, the node would get the missing entries from the next leader as if nothing had happened. Until then it
-could help to elect a leader that lacks committed entries.
+If acknowledged entries turn out to be missing from the log, the node writes a rollback marker to its data directory,
+and never starts again. Without the marker, it would receive the missing entries from the next leader as if nothing had
+happened. In the meantime, it could help elect a leader that is missing committed entries.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def call_with_disk_errors(operation: str, path: Path, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Return the result of `function`. An OSError becomes DiskFailed with `operation` and `path`."""
+    """Call `function`, converting an OSError into a DiskFailed error that reports `operation` and `path`."""
     try:
         return function(*args, **kwargs)
     except OSError as error:
@@ -50,7 +50,7 @@ def _read_uncached(path: Path) -> bytes:
 class Disk:
     """A real disk. Every method raises DiskFailed on an error, and none retries.
 
-    After a failed fsync the kernel may drop the pages and report success for the next fsync. So the process must end
+    After a failed fsync the kernel may drop the pages and report success for the next fsync. So the process must exit
     after DiskFailed (https://www.usenix.org/conference/atc20/presentation/rebello).
     """
 
@@ -75,13 +75,13 @@ class Disk:
     def read(self, path: Path) -> bytes:
         """Return the content of a file from the disk, not from the page cache.
 
-        After a failed sync the page cache may hold data that the disk lacks, without any error. Data that an earlier
-        process could not sync must not count as durable.
+        After a failed sync, the page cache may silently return data that never reached the disk. Such data from an
+        earlier process must not be mistaken for durable data.
         """
         return call_with_disk_errors("read", path, _read_uncached, path)
 
     def write(self, descriptor: int, data: bytes, path: Path) -> None:
-        """Append all of `data`. After a failure part of it may be in the file; recovery cuts that off."""
+        """Append all of `data`. A failure may leave a partial write, which recovery truncates."""
         remaining = memoryview(data)
         try:
             while remaining:
@@ -97,7 +97,7 @@ class Disk:
             raise reasons.build_disk_error("fdatasync", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
-        """Make the names in a directory durable."""
+        """Make a directory's entries durable."""
         durable_files.sync_directory(path)
 
     def rename(self, source: Path, target: Path) -> None:
@@ -128,7 +128,7 @@ class Disk:
 
 
 def exit_with_error(error: BaseException) -> None:
-    """Print `error` and end the process at once, with the error's exit code.
+    """Print `error` and exit immediately with its exit code.
 
     Nothing is flushed or closed: after a failed fsync, a later one may report success although data is lost.
     """
@@ -149,10 +149,10 @@ ROLLED_BACK_FILE = "rolled-back"
 
 
 def check_not_rolled_back(directory: Path) -> None:
-    """Check that a directory is not marked.
+    """Check that a data directory contains no rollback marker.
 
     Raises:
-        LogRolledBack: it is marked. The error has the details that were recorded.
+        LogRolledBack: the marker exists. The error contains the details stored in it.
     """
     path = directory / ROLLED_BACK_FILE
     if not path.exists():
@@ -167,7 +167,7 @@ def check_not_rolled_back(directory: Path) -> None:
 def mark_rollback_and_exit(
     directory: Path, error: BaseException, before_exit: Callable[[BaseException], None] = lambda _: None
 ) -> None:
-    """End the process because of `error`. If the log was rolled back, mark the directory first."""
+    """Exit because of `error`. If the log was rolled back, write the rollback marker first."""
     try:
         if is_error(error, reasons.log_rolled_back):
             _write_rollback_marker(directory, error)

@@ -1,6 +1,10 @@
-"""The Raft log on disk: the format of its files (docs/formats/raft-log.md), and `DurableLog`, which appends to them.
+"""The on-disk Raft log: its file format (docs/formats/raft-log.md), its writer and its retention rules.
 
-Each append is one record and one fdatasync, and makes the entries and the hard state durable together.
+The log is a sequence of segment files that contain checksummed records. An APPEND record stores entries, and a STATE
+record stores the log's metadata. Compaction drops old entries; the "base" is the position of the last dropped entry.
+Once startup.py has recovered the log, only the Raft thread writes to it.
+
+Each append is one record and one fdatasync, so the entries and the hard state become durable atomically.
 """
 
 from __future__ import annotations
@@ -41,8 +45,11 @@ RECORD_HEADER_BYTES = _RECORD.size + _CRC.size
 STATE_RECORD = 1
 APPEND_RECORD = 2
 
+# term, vote, commit, base index, base term, flags, number of voters, number of learners
 _STATE = struct.Struct("<QQQQQBHH")
+# term, vote, commit, number of entries
 _APPEND = struct.Struct("<QQQI")
+# index, term, data length
 _ENTRY = struct.Struct("<QQI")
 _LAST_INDEX = struct.Struct("<Q")
 _DISCARD_FLAG = 1
@@ -59,13 +66,14 @@ class HardState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """A log position."""
+    """The index and term that identify a log entry."""
 
     index: int
     term: int
 
 
-# Not frozen, although it never changes: a frozen instance takes three times as long to create, and a log has a million.
+# Never modified, but not frozen: a frozen instance takes three times as long to create, and a log can contain a
+# million entries.
 @dataclass(slots=True, unsafe_hash=True)
 class StoredEntry:
     """An entry of the log. `data` is the encoded eraftpb.Entry."""
@@ -76,9 +84,9 @@ class StoredEntry:
 
 
 class LogState(Struct, frozen=True):
-    """The state of a log without its entries. `base` is the position just before the first entry that is kept.
+    """The log's metadata. `base` is the position just before the first retained entry.
 
-    Each append changes it, and `replace` takes much longer with a dataclass.
+    This is a Struct because every append calls `replace` on it, which is much slower for a dataclass.
     """
 
     hard_state: HardState
@@ -87,9 +95,9 @@ class LogState(Struct, frozen=True):
     learners: tuple[int, ...] = ()
     # The entries before this record are no longer valid: a state transfer has replaced them.
     discard: bool = False
-    # The last Membership that the store has applied, encoded. A node without a store needs it. Empty: none yet.
+    # The last applied Membership, encoded, or empty if there is none yet. The node needs it if it loses its store.
     membership: bytes = b""
-    # Only in a record: the index of the last entry, in case the record with that entry gets damaged. 0: not recorded.
+    # The index of the last entry, in case the record that contains it gets damaged. Only set on disk; 0 if absent.
     last_index: int = 0
 
     def encode(self) -> bytes:
@@ -106,10 +114,13 @@ class LogState(Struct, frozen=True):
 
     @classmethod
     def decode(cls, payload: bytes) -> LogState:
-        """Decode the payload of a STATE record. Raises ValueError."""
+        """Decode the payload of a STATE record. Raises ValueError if it is malformed.
+
+        The fixed fields are followed by the voter and learner ids, an optional last index, and the membership.
+        """
         try:
-            term, vote, commit, index, base_term, flags, voters, learners = _STATE.unpack_from(payload)
-            node_ids = struct.Struct(f"<{voters + learners}Q")
+            term, vote, commit, base_index, base_term, flags, voter_count, learner_count = _STATE.unpack_from(payload)
+            node_ids = struct.Struct(f"<{voter_count + learner_count}Q")
             nodes = node_ids.unpack_from(payload, _STATE.size)
             rest = payload[_STATE.size + node_ids.size :]
             last_index = 0
@@ -118,12 +129,11 @@ class LogState(Struct, frozen=True):
                 rest = rest[_LAST_INDEX.size :]
         except struct.error as error:
             raise ValueError(str(error)) from error
-        hard_state = HardState(term, vote, commit)
         return cls(
-            hard_state,
-            LogPosition(index, base_term),
-            nodes[:voters],
-            nodes[voters:],
+            hard_state=HardState(term, vote, commit),
+            base=LogPosition(base_index, base_term),
+            voters=nodes[:voter_count],
+            learners=nodes[voter_count:],
             discard=bool(flags & _DISCARD_FLAG),
             membership=rest,
             last_index=last_index,
@@ -153,7 +163,7 @@ def decode_append(payload: bytes) -> tuple[HardState, list[StoredEntry]]:
     except struct.error as error:
         raise ValueError(str(error)) from error
     if data_offset != len(payload) or len(entries) != count:
-        raise ValueError("lengths do not add up")
+        raise ValueError("the entry lengths do not match the record length")
     return HardState(term, vote, commit), entries
 
 
@@ -174,10 +184,10 @@ class SegmentHeader(NamedTuple):
         """Decode the start of a segment file. Raises ValueError."""
         header_bytes = data[: _SEGMENT.size]
         if len(data) < SEGMENT_HEADER_BYTES or _CRC.unpack_from(data, _SEGMENT.size)[0] != zlib.crc32(header_bytes):
-            raise ValueError("the head of the segment is not valid")
+            raise ValueError("the segment header is not valid")
         magic, version, number, first_sequence, salt = _SEGMENT.unpack(header_bytes)
         if magic != _SEGMENT_MAGIC or version != FORMAT_VERSION:
-            raise ValueError(f"this is not a log of format {FORMAT_VERSION}")
+            raise ValueError(f"the file is not a Raft log in format version {FORMAT_VERSION}")
         return cls(number, first_sequence, salt)
 
 
@@ -191,7 +201,7 @@ class RecordHeader(NamedTuple):
 
 
 def encode_record(record_type: int, sequence: int, payload: bytes, salt: int) -> bytes:
-    """Return a whole record."""
+    """Encode a record: header, header checksum and payload."""
     header = _RECORD.pack(RECORD_MAGIC, record_type, len(payload), sequence, zlib.crc32(payload, salt))
     return header + _CRC.pack(zlib.crc32(header, salt)) + payload
 
@@ -223,14 +233,14 @@ def decode_record_header(data: bytes, offset: int, salt: int) -> RecordHeader | 
 # An empty store is the state at this log position. The log of a new cluster starts after it.
 INITIAL_INDEX = 5
 INITIAL_TERM = 1
-# A cluster that starts with the data of an older cluster begins its log this much later. No log of the older cluster
-# reaches that index, so an index in its data cannot be mistaken for a new one (docs/decisions/0006).
+# A cluster created from an older cluster's data advances its log index by this much. The older cluster's log never
+# gets that far, so an index in its data cannot be mistaken for a new one (docs/decisions/0006).
 INDEX_STEP = 1_000_000_000
 
 
 @dataclass(slots=True)
 class SegmentFile:
-    """A segment on disk. No valid entry in it has an index above `last_index`; replaced entries may."""
+    """A segment on disk. Any entries in it above `last_index` have been replaced, and are no longer valid."""
 
     number: int
     path: Path
@@ -240,7 +250,7 @@ class SegmentFile:
     crc: int
 
     def is_intact(self, disk: Disk) -> bool:
-        """Read the file from the disk, and return whether it still has its content. It may have grown."""
+        """Return whether the file on disk still matches `crc`. Data that was appended after `size` is ignored."""
         try:
             return zlib.crc32(memoryview(disk.read(self.path))[: self.size]) == self.crc
         except DiskFailed:
@@ -253,7 +263,7 @@ def get_segment_path(directory: Path, number: int) -> Path:
 
 
 def invalidate_entries_from(index: int, segments: Sequence[SegmentFile]) -> bool:
-    """Record that the entries of `segments` from `index` on were replaced. Return whether there were any."""
+    """Mark the entries at or after `index` as replaced in `segments`. Return whether there were any."""
     any_replaced = False
     for segment in segments:
         if segment.last_index >= index:
@@ -280,11 +290,12 @@ def write_segment(
     finally:
         disk.close(descriptor)
     disk.rename(temporary_path, path)
-    return SegmentFile(header.number, path, len(data), entries[-1].index if entries else 0, zlib.crc32(data))
+    last_index = entries[-1].index if entries else 0
+    return SegmentFile(header.number, path, size=len(data), last_index=last_index, crc=zlib.crc32(data))
 
 
 def mark_tail_lost(directory: Path, disk: Disk) -> None:
-    """Record durably that the log may lack entries which the node has acknowledged. It then delays its vote."""
+    """Write a durable marker that acknowledged entries may be missing, which makes the node delay its vote."""
     if not disk.list(directory, _LOST_TAIL_SUFFIX):
         disk.close(disk.create(directory / LOST_TAIL_FILE))
     disk.sync_directory(directory)
@@ -305,20 +316,21 @@ def initialise_log(
     The state machine must already be at (`index`, `term`). It may be empty if `index` is INITIAL_INDEX.
 
     Raises:
-        DirectoryNotEmpty: there is a log already.
+        DirectoryNotEmpty: the directory already contains a log.
         DiskFailed: a disk operation failed.
     """
     disk = disk or Disk()
     disk.make_directory(directory)
     if disk.list(directory, ".log"):
         raise reasons.directory_not_empty(path=directory)
-    state = LogState(HardState(term, 0, index), LogPosition(index, term), tuple(voters), tuple(learners))
-    write_segment(directory, SegmentHeader(1, 1, new_salt()), state, disk)
+    hard_state = HardState(term=term, vote=0, commit=index)
+    state = LogState(hard_state, LogPosition(index, term), tuple(voters), tuple(learners))
+    write_segment(directory, SegmentHeader(number=1, first_sequence=1, salt=new_salt()), state, disk)
     disk.sync_directory(directory.parent)
 
 
 class DurableLog:
-    """The log of a node, open for appending. Used by one thread. Every method may raise DiskFailed."""
+    """A node's Raft log, open for appending. Used by the Raft thread. Every method may raise DiskFailed."""
 
     def __init__(
         self,
@@ -332,6 +344,10 @@ class DurableLog:
         segment_bytes: int = SEGMENT_BYTES,
         new_salt: SaltGenerator = generate_salt,
     ) -> None:
+        """Open the last of the Raft log's segment files for appending.
+
+        `next_sequence` is the sequence number of the next record, and `salt` seeds that segment's record checksums.
+        """
         self._directory = directory
         self.state = state
         self._segments = segments
@@ -344,7 +360,7 @@ class DurableLog:
         self.timer = OperationTimer()
         # Total size of all segments in bytes.
         self.size = sum(segment.size for segment in segments)
-        # Whether the log was rewritten because of damage, and this is not reported yet.
+        # Set when damage caused the log to be rewritten, and cleared once the repair has been reported.
         self.was_repaired = False
 
     @property
@@ -374,11 +390,11 @@ class DurableLog:
         self._write_state()
 
     def list_segments(self) -> list[SegmentFile]:
-        """Return copies of the segments' descriptions, oldest first. Another thread may check them."""
+        """Return a copy of each segment's metadata, oldest first, for use on another thread."""
         return [copy.copy(segment) for segment in self._segments]
 
     def reset(self, state: LogState, entries: Sequence[StoredEntry] = ()) -> None:
-        """Replace the whole log with `state` and `entries`, atomically. It no longer depends on any existing file."""
+        """Atomically replace the whole log with a new, self-contained segment that holds `state` and `entries`."""
         self._start_new_segment(replace(state, discard=True), entries)
         self.state = replace(state, discard=False)
         self._remove_oldest_segments(len(self._segments) - 1)
@@ -400,7 +416,7 @@ class DurableLog:
     def compact(self, base: LogPosition) -> None:
         """Drop the entries up to `base`, and remove the segments that hold no later entries."""
         hard_state = self.state.hard_state
-        # The stored commit index may be outdated. Entries that are dropped were committed.
+        # The stored commit index may be stale. It can be raised, because only committed entries are ever dropped.
         hard_state = hard_state._replace(commit=max(hard_state.commit, base.index))
         self.state = replace(self.state, base=base, hard_state=hard_state)
         self._write_state()
@@ -416,11 +432,11 @@ class DurableLog:
         self._remove_oldest_segments(count)
 
     def is_tail_lost(self) -> bool:
-        """Return whether `mark_tail_lost` was called, also by an earlier process."""
+        """Return whether this or an earlier process called `mark_tail_lost`."""
         return bool(self._disk.list(self._directory, _LOST_TAIL_SUFFIX))
 
     def clear_tail_lost(self) -> None:
-        """Undo `mark_tail_lost`. If a crash brings the mark back, the node only delays its vote once more."""
+        """Undo `mark_tail_lost`. If the marker reappears after a crash, the node merely delays its vote again."""
         self._disk.remove(self._directory / LOST_TAIL_FILE)
 
     def sync(self) -> None:
@@ -469,29 +485,37 @@ class DurableLog:
             del self._segments[:count]
 
 
-class LogRetention:
-    """Decides how far the log may be compacted while followers and checkpoints still need it. Pure.
+class CompactionLimit(NamedTuple):
+    """Allows dropping entries up to `max_index`, as long as at least `keep_bytes` of log remain."""
 
-    If the log were kept without a limit, it would fill the disk. If it were not kept for followers, constant writes
-    would make each checkpoint outdated before it arrives, and the follower would never catch up. So `hold_bytes` limits
-    the log: three quarters are for checkpoints in transfer, and all of it is for followers that catch up or are down.
+    max_index: int
+    keep_bytes: int
+
+
+class LogRetention:
+    """Decides how far the log may be compacted while followers and checkpoints still need it. Does no I/O.
+
+    An unbounded log would fill the disk. But if no entries were retained for followers, constant writes would make
+    every checkpoint obsolete before it arrives, and the follower would never catch up. As a compromise, the log may
+    grow to `hold_bytes` for followers that are catching up or down, and to three quarters of that size for checkpoints
+    that are being sent.
     """
 
     def __init__(self, options: ConsensusOptions) -> None:
         self._options = options
         # The existing checkpoints, by index.
         self._checkpoints: set[int] = set()
-        # The index of the checkpoint that each follower is being sent. `_installed` has those that are being installed
-        # or were installed, until the follower reports a log position at or after them.
+        # The index of the last checkpoint sent to each follower.
         self._sent: dict[int, int] = {}
+        # The index of the checkpoint that each follower is installing or has installed, until it acknowledges it.
         self._installed: dict[int, int] = {}
 
     def add_checkpoint(self, index: int) -> None:
-        """Add a checkpoint."""
+        """Start retaining the entries that follow the checkpoint at `index`."""
         self._checkpoints.add(index)
 
     def remove_checkpoint(self, index: int) -> None:
-        """Remove a checkpoint."""
+        """Stop retaining entries for the checkpoint at `index`."""
         self._checkpoints.discard(index)
 
     def record_checkpoint_sent(self, peer: int, index: int) -> None:
@@ -499,20 +523,22 @@ class LogRetention:
         self._sent[peer] = index
 
     def record_checkpoint_installed(self, peer: int) -> None:
-        """Record that a follower installs the checkpoint that it was sent, or has installed it."""
+        """Record that a follower is installing, or has installed, the checkpoint that it was sent."""
         if (index := self._sent.get(peer)) is not None:
             self._installed[peer] = index
 
     def list_resume_indexes(self, first_index: int, match_indexes: Mapping[int, int]) -> list[int]:
         """Return the last index of each member that may still catch up from this leader's log, even if it is down.
 
-        A leader has the index 0 for a member that has not answered it yet. Such a member may need any entry.
+        A match index of 0 means that the member has not responded to this leader yet, so it may need any entry.
         """
-        return [
-            match_index
-            for peer, match_index in match_indexes.items()
-            if (match_index == 0 or match_index >= first_index - 1) and self._sent.get(peer) not in self._checkpoints
-        ]
+        resume_indexes = []
+        for peer, match_index in match_indexes.items():
+            may_resume = match_index == 0 or match_index >= first_index - 1
+            is_receiving_checkpoint = self._sent.get(peer) in self._checkpoints
+            if may_resume and not is_receiving_checkpoint:
+                resume_indexes.append(match_index)
+        return resume_indexes
 
     def compute_compaction_limits(
         self,
@@ -521,37 +547,36 @@ class LogRetention:
         first_index: int,
         match_indexes: Mapping[int, int],
         resume_indexes: Sequence[int] = (),
-    ) -> Sequence[tuple[int, int]]:
-        """Return pairs: an index up to which entries may be dropped, and how many bytes of log must then remain.
+    ) -> Sequence[CompactionLimit]:
+        """Return three alternative limits. The caller may compact the log as far as any one of them allows.
+
+        Normally, the log keeps every entry that a follower or a checkpoint needs. As it grows, it first stops
+        retaining entries for checkpoints, and then for followers too.
 
         Args:
             durable_index: the last index that is durable in the store of this node.
             first_index: the index of the first entry in the log.
-            match_indexes: the last index of each follower that is heard from.
+            match_indexes: the last index acknowledged by each reachable follower.
             resume_indexes: the indexes after which other nodes may need the log when they return.
         """
         if self._options.is_space_low():
             resume_indexes = ()
+
+        # Forget followers that are unreachable, have acknowledged their checkpoint, or can no longer continue from it.
         self._installed = {
             peer: index
             for peer, index in self._installed.items()
             if match_indexes.get(peer, index) < index and index >= first_index - 1
         }
-        # A follower that needs entries before the first one cannot catch up from the log, so the log is not kept for
-        # it.
-        catch_up_index = min(
-            [
-                durable_index,
-                *resume_indexes,
-                *self._installed.values(),
-                *(match_index for match_index in match_indexes.values() if match_index >= first_index - 1),
-            ]
-        )
+        # Ignore followers that need already compacted entries, because they cannot catch up from the log anyway.
+        follower_indexes = [match_index for match_index in match_indexes.values() if match_index >= first_index - 1]
+        catch_up_index = min([durable_index, *resume_indexes, *self._installed.values(), *follower_indexes])
+
         options = self._options
         return (
-            (min([catch_up_index, *self._checkpoints]), options.keep_bytes),
-            (catch_up_index, options.checkpoint_hold_bytes),
-            (durable_index, options.hold_bytes),
+            CompactionLimit(max_index=min([catch_up_index, *self._checkpoints]), keep_bytes=options.keep_bytes),
+            CompactionLimit(max_index=catch_up_index, keep_bytes=options.checkpoint_hold_bytes),
+            CompactionLimit(max_index=durable_index, keep_bytes=options.hold_bytes),
         )
 
     def find_obsolete_checkpoints(self, compaction_index: int) -> set[int]:

@@ -1,7 +1,7 @@
-"""How a change of the members takes effect.
+"""Makes membership changes take effect in Raft.
 
-`CoreMembership` applies the replicated membership to the Raft core, on the Raft thread. The membership in the store is
-the authority. `RemovalWatcher` decides when a removed node may stop, on the event loop.
+The membership in the store is authoritative. On the Raft thread, `CoreMembership` copies it into the configuration of
+the Raft core (raft-rs). On the event loop, `RemovalWatcher` decides when a removed node may shut down.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def to_raft_configuration(membership: Membership) -> RaftConfiguration:
     """Return the core's configuration for a membership."""
     nodes = membership.nodes
     return RaftConfiguration(
-        [node.node_id for node in nodes if not node.learner], [node.node_id for node in nodes if node.learner]
+        voters=[node.node_id for node in nodes if not node.learner],
+        learners=[node.node_id for node in nodes if node.learner],
     )
 
 
@@ -43,12 +44,12 @@ def record_membership(log: DurableLog, membership: Membership, hard_state: HardS
 
 
 def read_logged_membership(log: DurableLog) -> Membership | None:
-    """Return the copy that `record_membership` has written, or None."""
+    """Return the membership that `record_membership` last wrote to the log, or None."""
     return Membership.FromString(log.state.membership) if log.state.membership else None
 
 
 def parse_membership_change(change: MembershipChange) -> tuple[str, int]:
-    """Return the kind of a change, as the core names it, and the node that it affects.
+    """Return the Raft core's name for this kind of change, and the id of the affected node.
 
     Raises:
         ValueError: the change is empty.
@@ -61,7 +62,7 @@ def parse_membership_change(change: MembershipChange) -> tuple[str, int]:
         case "remove":
             return "remove", change.remove
         case _:
-            raise ValueError("a change of the membership that changes nothing")
+            raise ValueError("the membership change is empty")
 
 
 class CoreMembership:
@@ -72,7 +73,7 @@ class CoreMembership:
         self._log = log
         # Indexes of membership changes that were handed to the applier and are not reported as applied yet.
         self._pending_indexes: deque[int] = deque()
-        # The last reported membership, and the index as of which it was reported.
+        # The log index and the configuration in the applier's last report.
         self._reported_index = 0
         self._reported_configuration: RaftConfiguration | None = None
 
@@ -85,18 +86,18 @@ class CoreMembership:
             self._pending_indexes.append(index)
 
     def limit_applied_index(self, applied_index: int) -> int:
-        """Return the index up to which the core may count entries as applied.
+        """Return the applied index to report to the core.
 
-        It stays below the first membership change that the core does not know yet.
+        It is capped just below the first membership change that is not yet in the core's configuration.
         """
         return min(applied_index, self._pending_indexes[0] - 1) if self._pending_indexes else applied_index
 
     def apply_membership(self, index: int, membership: Membership | None, hard_state: HardState) -> None:
         """Set the core's configuration to the membership as of `index`.
 
-        The commit index that covers the change is written to disk first. After the change this node refuses a removed
-        member, and that member stops forever. If this node forgot the change in a crash, it would need the vote of that
-        member again.
+        The commit index that covers the change is persisted first. After the change, this node rejects a removed
+        member, which then shuts down for good. If a crash made this node forget the change, it would need that
+        member's vote again.
         """
         while self._pending_indexes and self._pending_indexes[0] <= index:
             self._pending_indexes.popleft()
@@ -107,7 +108,7 @@ class CoreMembership:
             self._reconfigure_core(hard_state)
 
     def reconfigure_after_state_transfer(self, index: int, hard_state: HardState) -> None:
-        """Correct the core's configuration after a state transfer: the state may be newer than its message."""
+        """Correct the core's configuration if the state is newer than the snapshot message at `index`."""
         if index < self._reported_index:
             self._reconfigure_core(hard_state)
 
@@ -126,11 +127,11 @@ class CoreMembership:
 
 
 class RemovalWatcher:
-    """Waits until a majority of the other voters refuses this node, which shows that they know of its removal.
+    """Keeps a removed node running until a majority of the other voters confirm the removal by rejecting its calls.
 
-    Until then its vote may be needed. A node that does not know that the removal is committed still counts this node as
-    a voter. If there were two or four voters, the others could not elect a leader without it. `timeout_s` limits the
-    wait, because the other nodes may be gone too.
+    Until then its vote may be needed, because a peer that has not seen the removal committed still considers this node
+    a voter. With two or four voters, the others could not elect a leader without it. `timeout_s` limits the wait,
+    because the other nodes may be gone too.
     """
 
     def __init__(
@@ -156,13 +157,13 @@ class RemovalWatcher:
         return self._task is not None
 
     def start(self) -> None:
-        """Start to wait, because this node was removed."""
+        """Start waiting for the peers to confirm this node's removal."""
         if self._task is None:
             _log.warning("this node was removed from the cluster")
             self._task = asyncio.create_task(self._await_removal_confirmation(), name="departure")
 
     def record_refusal(self, node: int) -> None:
-        """Record that a peer refuses this node because it was removed."""
+        """Record that a peer rejected a call because this node was removed."""
         self._refused_by.add(node)
         self.start()
 

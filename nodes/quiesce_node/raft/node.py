@@ -1,7 +1,12 @@
-"""The Raft node: decides what to do at each event and each tick, and owns the log and the Raft core.
+"""The Raft thread, which drives the Raft core and writes the log.
 
-`RaftNode` has no threads, no network and no clock, so that a simulation can drive it. In the daemon, `RaftThread` does.
-A message that promises something is sent only after the promise is on disk.
+The core (raft-rs) implements the algorithm but does no I/O. `RaftNode` feeds it proposals, peer messages and clock
+ticks. The core responds with a `Ready`: a batch of entries to persist and messages to send. `RaftNode` writes the log
+itself, passes committed entries to the applier thread, and delegates everything else to the event loop through
+`RaftEffects`. What raft-rs calls a snapshot is a checkpoint here, and sending one is a state transfer.
+
+`RaftNode` has no threads, network or clock of its own, so that a simulation can drive it. In the daemon, `RaftThread`
+drives it. A vote or an acknowledgement is sent only after the state that it reports is on disk.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Proposal(NamedTuple):
-    """Commands that wait to be appended, in one entry. `data` is an encoded LogEntry with them."""
+    """One or more commands that must be appended in the same entry. `data` is an encoded LogEntry."""
 
     proposal_id: int
     data: bytes
@@ -42,48 +47,48 @@ class Proposal(NamedTuple):
 
 
 class PeerMessages(NamedTuple):
-    """Messages of one peer, in order. `size` is their total size in bytes."""
+    """Raft messages from one peer, in order. `size` is their total size in bytes."""
 
     sender: int
     messages: list[bytes]
     size: int
-    # The first entry in the sender's log. 0: unknown.
+    # The first index in the sender's log, or 0 if unknown.
     first_log_index: int = 0
 
 
 class WaitingReader(NamedTuple):
-    """A reader that waits for a read barrier. `RaftEffects.release_readers` gets it back."""
+    """A request for a read barrier. `reader` is opaque, and is passed back to `RaftEffects.release_readers`."""
 
     reader: object
 
 
+# An item in the Raft thread's inbox. A callable is simply run on that thread.
 RaftEvent = Proposal | PeerMessages | WaitingReader | Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
 class RaftEffects:
-    """What a Raft node requests outside its thread. No function may block."""
+    """The work that a Raft node delegates to the event loop. These are called on the Raft thread and must not block."""
 
     # Send messages: (node, message), in order for each node. Any message may be lost.
     send: Callable[[list[tuple[int, bytes]]], None]
-    # Send a node the checkpoint of an index, with the Raft message that belongs to it. `on_checkpoint_sent` must
-    # follow.
+    # Start a state transfer: (node, checkpoint index, snapshot message). `on_checkpoint_sent` must follow.
     send_checkpoint: Callable[[int, int, bytes], None]
-    # Make a checkpoint. `on_checkpoint_created` or `on_checkpoint_removed` must follow.
+    # Create a checkpoint. `on_checkpoint_created` or `on_checkpoint_removed` must follow.
     create_checkpoint: Callable[[], None]
-    # Stop sending the checkpoint of an index and release it: the log no longer has the entries that follow it.
+    # Stop sending the checkpoint at an index and release it, because the log has been compacted past it.
     supersede_checkpoint: Callable[[int], None]
     # Remove the directory of a received checkpoint.
     discard_checkpoint: Callable[[Path], None]
-    # Reject proposals that were not applied and never will be. The error names the leader.
+    # Reject proposals that were not applied and never will be. The error redirects the callers to the leader.
     refuse_proposals: Callable[[list[int]], None]
     # Fail proposals with an error.
     fail_proposals: Callable[[list[int], QuiesceError], None]
-    # Release readers, because an index is applied.
+    # Wake readers whose barrier has completed: (readers, applied index).
     release_readers: Callable[[Sequence[object], int], None]
     # Report that the role, the term or the leader has changed.
     on_leader_changed: Callable[[], None]
-    # Send something to every peer, to learn whether it refuses this node.
+    # Probe every peer, to find out whether this node was removed from the cluster.
     probe_peers: Callable[[], None]
     # Ask a leader how much of the log this node has acknowledged. `check_log_has_acknowledged_entries` gets the answer.
     query_acknowledged_index: Callable[[int], None]
@@ -97,7 +102,7 @@ class PeerProgress:
     active: bool
     # A learner receives the log but has no vote.
     learner: bool = False
-    # The tick of the last message from the node. -1: none.
+    # The tick of the last message from the node, or -1 if there was none.
     last_contact_tick: int = -1
     # The node has no store, so it can neither serve nor lead.
     repairing: bool = False
@@ -105,11 +110,11 @@ class PeerProgress:
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
-    """The status of a node's consensus. Every field is zero or empty before the start."""
+    """A node's Raft status. Every field is zero or empty until Raft has started."""
 
     role: NodeRole.ValueType = NODE_ROLE_UNSPECIFIED
     term: int = 0
-    # 0: unknown.
+    # 0 if the leader is unknown.
     leader_id: int = 0
     commit_index: int = 0
     applied_index: int = 0
@@ -130,9 +135,13 @@ _APPEND_MESSAGE = b"\x08\x03"
 
 
 class RaftNode:
-    """Connects the Raft core with the log, the applier and the peers.
+    """Connects the Raft core to the log, the applier and the peers.
 
-    `post` schedules a call on the thread that drives the node.
+    Methods run on the Raft thread unless they say otherwise. Other threads may read `status`.
+
+    Args:
+        post: schedules a call on the Raft thread. The applier thread uses it to report back.
+        new_read_context: returns a unique id for a read barrier.
     """
 
     def __init__(
@@ -147,6 +156,11 @@ class RaftNode:
         options: ConsensusOptions,
         new_read_context: Callable[[], bytes],
     ) -> None:
+        """Set up the driver that connects the Raft algorithm (`core`) to the durable log and the applier.
+
+        The node runs on the Raft thread, and acts on the rest of the process through `effects`. `post` queues a
+        function to run on the Raft thread. `new_read_context` returns a unique id for a read barrier.
+        """
         self.node_id = node_id
         self.core = core
         self.log = log
@@ -158,44 +172,56 @@ class RaftNode:
         self._hard_state = log.state.hard_state
         self._appended = AppendedProposals()
         self._membership = CoreMembership(core, log)
-        # Proposals that are not in the log yet. They gather while earlier ones are replicated.
+
+        # Proposals that are not in the log yet. They accumulate while earlier entries are being replicated.
         self._waiting: list[Proposal] = []
-        self._waiting_commands = self._waiting_bytes = 0
+        self._waiting_commands = 0
+        self._waiting_bytes = 0
         # The number of commands that `_append_waiting_proposals` has processed. `Consensus` then releases their slots.
         self.processed_commands = 0
-        # The tick of the last change of leader. None: this node leads, or there was no change.
+        # The tick of the last leader change, or None if this node is the leader or there was no change.
         self._leadership_lost_tick: int | None = None
         self._barriers = ReadBarriers(new_read_context, retry_ticks=2 * options.heartbeat_ticks)
-        # The last index that is committed, and the last one that the applier has received.
         self._committed = applier.applied
+        # The last index that was submitted to the applier.
         self._delivered = applier.applied
+
         self._installing = False
         self._checkpointing = False
         self._retention = LogRetention(options)
+        # Whether a log compaction is waiting for the store to be synced.
         self._sync_requested = False
-        # What a leader claims that this node has acknowledged, and the last index of the log at that time.
-        self._claimed = [0, 0]
+        # An index beyond the end of this log that a leader claims this node acknowledged, or 0.
+        self._claimed_index = 0
+        # The last index of this log when that claim arrived.
+        self._last_index_at_claim = 0
         # Above this size the log is checked at the next tick.
         self._size_check_threshold = options.compact_bytes
+
         # The tick of the last message from each node.
         self._last_contact_ticks: dict[int, int] = {}
         # The first entry in the log of each node, according to its last message.
         self._first_log_indexes: dict[int, int] = {}
-        # The last report of each node that waits for a new store.
+        # The last report from each node that is waiting for a new store.
         self._repair_requests: dict[int, ReplicaReport] = {}
         # The nodes to which a checkpoint is being sent.
         self._checkpoint_receivers: set[int] = set()
+
         self._is_vote_delayed = log.is_tail_lost()
         if self._is_vote_delayed:
             _log.warning("this node delays its vote, because its log may lack entries", max_s=options.vote_delay_s)
             core.set_vote_delayed(True)
         if not options.has_store:
             core.forbid_campaigns()
-        # The status of the core for other threads. It is replaced as a whole.
+        # A copy of the core's status for other threads. It is replaced atomically, never modified.
         self.status: Status = core.status()
 
     def process_events(self, events: Sequence[RaftEvent]) -> None:
-        """Process the events since the last call, and carry out all their effects."""
+        """Feed a batch of inbox events to the Raft core, and carry out the resulting work.
+
+        This writes and sends new entries, passes committed entries to the applier, releases readers whose barrier has
+        completed, and requests a checkpoint if a follower needs one.
+        """
         barriers: list[bytes] = []
         for event in events:
             match event:
@@ -213,10 +239,13 @@ class RaftNode:
                     event()
         if barriers:
             self.core.read_index(barriers)
+
+        # Advance first, because a commit may end the wait of the proposals that were held back for batching.
         self._advance_core()
         if self._waiting and not self._should_batch_proposals():
             self._append_waiting_proposals()
             self._advance_core()
+
         if self._barriers.ready:
             self._release_readers()
         if not self._checkpointing and self.core.snapshot_wanted() is not None:
@@ -224,7 +253,7 @@ class RaftNode:
             self._effects.create_checkpoint()
 
     def tick(self) -> None:
-        """Advance the clock by one tick."""
+        """Advance the Raft clock, which drives heartbeats and elections, and run the periodic checks."""
         self._ticks += 1
         # While the core considers a membership change unapplied, it starts no election and accepts no further change.
         self._report_applied_index()
@@ -234,6 +263,7 @@ class RaftNode:
         if overdue := self._barriers.renew_overdue_rounds(self._ticks):
             self.core.read_index(overdue)
         self.process_events(())
+
         self._end_vote_delay_if_due()
         self._send_requested_stores()
         self._fail_orphaned_proposals()
@@ -246,10 +276,10 @@ class RaftNode:
     # --- from a proposal to the applier
 
     def _should_batch_proposals(self) -> bool:
-        """Return whether the waiting proposals wait for more (group commit).
+        """Return whether to hold the waiting proposals back, so that more can join them (group commit).
 
-        An entry costs each node a message and an fsync, whatever it contains. So proposals gather while an entry of
-        this leader is on its way to a majority, unless they would fill an entry. A lone proposal never waits.
+        Every entry costs each node a message and an fsync, regardless of its size. So proposals accumulate while one
+        of this leader's entries is uncommitted, unless they already fill an entry. On an idle leader they never wait.
         """
         return (
             self._appended.get_last_index_in_term(self.status.term) > self._committed
@@ -259,10 +289,14 @@ class RaftNode:
         )
 
     def _append_waiting_proposals(self) -> None:
-        """Append the waiting proposals to the log of the core, or refuse them. `_handle_ready` writes them to disk."""
+        """Pack the waiting proposals into entries and pass them to the core. `_handle_ready` then persists them.
+
+        The proposals are rejected if the log is full or this node is not the leader. During a leadership transfer,
+        they stay queued.
+        """
         proposals = self._waiting
         if self.log.size > self._options.memory_bytes:
-            error = reasons.node_overloaded(node_id=self.node_id, detail="its log is full", retry_ms=500)
+            error = reasons.node_overloaded(node_id=self.node_id, detail="its Raft log is full", retry_ms=500)
             self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
             packed = pack_proposals(
@@ -274,17 +308,18 @@ class RaftNode:
                 for index, entry in enumerate(packed, first_index):
                     self._appended.add(index, term, entry.proposal_ids)
             elif (status := self.core.status()).role == NODE_ROLE_LEADER and status.transferee:
-                # The transfer ends within an election timeout, whether it succeeds or not.
+                # Try again later. The leadership transfer succeeds or is aborted within an election timeout.
                 return
             else:
                 self._effects.refuse_proposals([proposal.proposal_id for proposal in proposals])
+
         self.processed_commands += self._waiting_commands
         self._waiting = []
         self._waiting_commands = 0
         self._waiting_bytes = 0
 
     def _advance_core(self) -> None:
-        """Carry out what the core wants, and pass committed entries on."""
+        """Handle every pending `Ready` from the core, then pass newly committed entries to the applier."""
         leader_changed = False
         while (ready := self.core.ready()) is not None:
             leader_changed |= ready.soft_state is not None
@@ -295,23 +330,32 @@ class RaftNode:
             self._deliver_committed_entries()
 
     def _handle_ready(self, ready: Ready) -> None:
-        """Write what the core wants to be durable, and send its messages."""
-        # A single voter becomes leader at the moment it starts an election. If it sent messages before the new term is
-        # on disk, it could lead the same term again after a crash. Then a learner could get two different entries with
-        # the same index and term.
+        """Process one batch of output from the core: persist its entries and hard state, and send its messages.
+
+        A leader's messages are normally sent before the fsync, so that the followers write in parallel. There are two
+        exceptions:
+
+        * `commit_first`: the messages announce a committed membership change. A node shuts down when it learns of
+          its removal, so this node must not forget the commit in a crash.
+        * A new term: a single voter becomes the leader as soon as it campaigns. If it crashed before persisting the
+          term, it could lead that term twice, and send a learner different entries with the same index and term.
+        """
+        # `ready.hard_state` is (term, vote, commit), or None if unchanged.
         new_term = ready.hard_state is not None and ready.hard_state[0] != self._hard_state.term
         if ready.commit_first or new_term:
             self._persist_ready(ready)
             self._send_messages(ready)
         else:
-            # A leader may send its appends before its own write ends: it acknowledges its own entries only after
-            # `advance`.
+            # This is safe because the leader only counts its own copy toward the quorum after `advance`.
             self._send_messages(ready)
             self._persist_ready(ready)
+        # Votes and acknowledgements always wait for the fsync.
         if ready.persisted_messages:
             self._effects.send(ready.persisted_messages)
         for index, context in ready.read_states:
             self._barriers.record_read_index(context, index)
+
+        # Tell the core that the batch is durable. This may commit entries and produce more messages.
         light_ready = self.core.advance()
         if light_ready.commit is not None:
             self._hard_state = self._hard_state._replace(commit=light_ready.commit)
@@ -321,9 +365,11 @@ class RaftNode:
             self._send_messages(light_ready)
         self._committed = max(self._committed, ready.committed, light_ready.committed)
         if ready.snapshot is not None:
-            self._membership.reconfigure_after_state_transfer(ready.snapshot[0], self._hard_state)
+            checkpoint_index = ready.snapshot[0]
+            self._membership.reconfigure_after_state_transfer(checkpoint_index, self._hard_state)
 
     def _persist_ready(self, ready: Ready) -> None:
+        """Write the new entries and hard state to the log. After a state transfer, reset the log first."""
         if ready.hard_state is not None:
             self._hard_state = HardState(*ready.hard_state)
         if ready.snapshot is not None:
@@ -360,7 +406,8 @@ class RaftNode:
             self._delivered = entries[-1].index
 
     def _release_readers(self) -> None:
-        """Release the readers whose index is applied."""
+        """Release the readers whose index is applied, and ask the applier for a wake-up when the next one is."""
+        # Request the wake-up for the lowest awaited index before reading `applied`, so that it cannot be missed.
         self._applier.wake_when_applied(self._barriers.ready[0][0])
         applied = self._applier.applied
         if readers := self._barriers.pop_ready_readers(applied):
@@ -370,30 +417,34 @@ class RaftNode:
     # --- other events
 
     def _step_peer_messages(self, sender: int, messages: list[bytes]) -> None:
+        """Pass a peer's messages to the core. Appends are dropped while the log or the disk is full."""
         log_is_full = self.log.size > self._options.memory_bytes and self._will_log_shrink()
         accepted = []
         for message in messages:
-            # The leader sends dropped messages again.
+            # Dropping is safe, because the leader retransmits.
             if message.startswith(_APPEND_MESSAGE) and (log_is_full or not self._options.accepts_append(len(message))):
                 continue
             accepted.append(message)
         self.core.step(sender, accepted)
+
+        # A leader claims that this node acknowledged entries that are not in its log. Ask the leader to confirm,
+        # because the message may be forged or damaged.
         if (claim := self.core.claim()) is not None:
-            leader, *self._claimed = claim
+            leader, self._claimed_index, self._last_index_at_claim = claim
             self._effects.query_acknowledged_index(leader)
 
     def _will_log_shrink(self) -> bool:
-        """Return whether the log will shrink without new entries, because the store still has to catch up with it.
+        """Return whether the log will shrink without new entries, once the store has caught up with it.
 
-        Otherwise the rest of the log is not committed. Then the node must accept appends, although the log is full:
-        only they can shorten it, by committing or replacing entries.
+        If not, the rest of the log is uncommitted. The node must then accept appends even though the log is full,
+        because only appends can commit or replace those entries.
         """
         return self._sync_requested or self._applier.applied < self._committed
 
     def change_membership(self, proposal_id: int, kind: str, node: int, data: bytes) -> None:
         """Append an entry that changes the membership.
 
-        `kind` is the kind of change, as `RaftCore.propose_membership` names it. `data` is a LogEntry with one command.
+        `kind` is the kind of change, as `RaftCore.propose_membership` expects it. `data` is a single-command LogEntry.
         """
         status = self.core.status()
         if status.role == NODE_ROLE_LEADER and status.changing:
@@ -403,14 +454,15 @@ class RaftNode:
         if appended is None:
             self._effects.refuse_proposals([proposal_id])
             return
-        self._appended.add(*appended, [proposal_id])
+        index, term = appended
+        self._appended.add(index, term, [proposal_id])
 
     def on_checkpoint_delivered(self, peer: int) -> None:
-        """Keep the whole log for a follower that begins to install a checkpoint. A later one could reuse no files."""
+        """Retain the log for a follower that is installing a checkpoint, since another could not reuse its files."""
         self._retention.record_checkpoint_installed(peer)
 
     def on_checkpoint_sent(self, peer: int, installed: bool) -> None:
-        """Process the result of sending a checkpoint."""
+        """Report the end of a state transfer to the core, whether or not the follower installed the checkpoint."""
         self._checkpoint_receivers.discard(peer)
         if installed:
             self._repair_requests.pop(peer, None)
@@ -418,14 +470,14 @@ class RaftNode:
         self.core.report_snapshot(peer, installed)
 
     def on_checkpoint_created(self, metadata: CheckpointMetadata) -> None:
-        """Process the report that a checkpoint is ready to be sent."""
+        """Tell the core that a checkpoint is ready to be sent, and retain the entries that follow it."""
         self._checkpointing = False
         self._retention.add_checkpoint(metadata.index)
         voters, learners = self._membership.get_checkpoint_configuration(metadata.membership)
         self.core.set_snapshot(metadata.index, metadata.term, b"", voters, learners)
 
     def on_checkpoint_removed(self, index: int | None) -> None:
-        """Process the report that a checkpoint was removed. None: it could not be made."""
+        """Forget the deleted checkpoint at `index`. None means that the requested checkpoint could not be created."""
         if index is None:
             self._checkpointing = False
             return
@@ -433,14 +485,15 @@ class RaftNode:
         self.core.clear_snapshot()
 
     def install_checkpoint(self, directory: Path, message: bytes, index: int, on_done: Callable[[bool], None]) -> None:
-        """Replace the state with a complete checkpoint that was received, then inform the core.
+        """Have the applier replace the store with a received checkpoint, then restart the log at its `index`.
 
-        The store comes first, the log second. After a crash in between, the store is ahead of its log. The next start
-        handles that (`startup.align_log_with_store`).
+        A crash between the two steps leaves the store ahead of the log, which `startup.align_log_with_store` handles.
+
+        `message` is the leader's Raft snapshot message, which is passed to the core after the installation.
+        `on_done` is called on the Raft thread, with True if the checkpoint was installed or is no longer needed.
         """
         if self._installing or self.node_id not in snapshot_members(message):
-            # The core refuses a checkpoint whose members do not include this node. So the state must not be replaced
-            # either.
+            # The core rejects a checkpoint whose members do not include this node, so the store must reject it too.
             self._effects.discard_checkpoint(directory)
             on_done(False)
             return
@@ -448,6 +501,7 @@ class RaftNode:
             self._install_replacement_store(directory, index, on_done)
             return
         if index <= max(self._committed, self._applier.applied):
+            # This node has caught up in the meantime, so only the core needs the message.
             self.core.restore(message)
             self._effects.discard_checkpoint(directory)
             on_done(True)
@@ -460,7 +514,7 @@ class RaftNode:
                 self._delivered = max(self._delivered, index)
                 self._fail_proposals(
                     self._appended.pop_proposals_through(index),
-                    OutcomeUnknown(detail="the node received a newer state before it saw the result"),
+                    OutcomeUnknown(detail="a state transfer replaced the node's store before the result was known"),
                 )
                 self.core.restore(message)
             self._effects.discard_checkpoint(directory)
@@ -473,37 +527,38 @@ class RaftNode:
         self._applier.install_checkpoint(directory, lambda is_installed: self._post(lambda: finish(is_installed)))
 
     def on_membership_applied(self, index: int, membership: Membership | None) -> None:
-        """Process the membership as of the applied `index`.
+        """Update the core with the membership as of the applied `index`.
 
-        Called after every entry that was meant to change the membership, even if it was refused, and after any other
-        change of the membership.
+        Called whenever the membership changes, and after every membership entry, even a rejected one.
         """
         self._membership.apply_membership(index, membership, self._hard_state)
         self._report_applied_index()
         self.update_status()
 
     def check_log_has_acknowledged_entries(self, leader: int, term: int, index: int) -> None:
-        """Check that this log has the entries that this node has acknowledged, according to `leader`.
+        """Check that the log still contains all entries up to `index`, which `leader` says this node acknowledged.
 
-        A log becomes shorter only if a later leader replaces entries. So the answer proves nothing if `term` is older
-        than the term of this node.
+        A later leader may legitimately truncate the log. So the response proves nothing if the leader's `term` is
+        older than this node's term.
 
         Raises:
             LogRolledBack: entries are missing.
         """
         status = self.core.status()
-        # Since the claim, the leader may have sent missing entries again. So use the end of the log at that time.
-        claimed_index, last_index = self._claimed
-        if not last_index < claimed_index <= index:
+        if self._last_index_at_claim < self._claimed_index <= index:
+            # The leader confirmed its claim. It may have resent the missing entries since, so use the old end.
+            last_index = self._last_index_at_claim
+        else:
             last_index = status.last_index
         if term >= status.term and index > last_index:
             raise reasons.log_rolled_back(node_id=self.node_id, last=last_index, acknowledged=index, leader_id=leader)
-        self._claimed = [0, 0]
+        self._claimed_index = 0
+        self._last_index_at_claim = 0
 
     # --- damaged disks: see docs/decisions/0190-a-node-repairs-its-store.md
 
     def on_replica_report(self, peer: int, report: ReplicaReport) -> None:
-        """Process what another node reports about its store."""
+        """Record whether a peer is waiting for a new store."""
         if report.health == ReplicaReport.HEALTH_REPAIRING:
             self._repair_requests[peer] = report
         else:
@@ -512,19 +567,25 @@ class RaftNode:
     def _send_requested_stores(self) -> None:
         """As the leader, send a checkpoint to each member that asks this node for one, even if its log is complete."""
         for peer, request in self._repair_requests.items():
-            if (
-                self.node_id in request.repair_sources
-                and self.status.role == NODE_ROLE_LEADER
-                and peer in (*self.status.voters, *self.status.learners)
-                and self._is_peer_active(peer)
-                and peer not in self._checkpoint_receivers
-                and request.min_index <= self._applier.applied
-                and (snapshot := self.core.build_snapshot_message(peer, request.min_index)) is not None
-            ):
-                self._send_checkpoint(peer, *snapshot)
+            if self._can_serve_repair(peer, request):
+                snapshot = self.core.build_snapshot_message(peer, request.min_index)
+                if snapshot is not None:
+                    index, message = snapshot
+                    self._send_checkpoint(peer, index, message)
+
+    def _can_serve_repair(self, peer: int, request: ReplicaReport) -> bool:
+        """Return whether this node can start sending its store to a repairing peer now."""
+        return (
+            self.node_id in request.repair_sources
+            and self.status.role == NODE_ROLE_LEADER
+            and peer in (*self.status.voters, *self.status.learners)
+            and self._is_peer_active(peer)
+            and peer not in self._checkpoint_receivers
+            and request.min_index <= self._applier.applied
+        )
 
     def _install_replacement_store(self, directory: Path, index: int, on_done: Callable[[bool], None]) -> None:
-        """Install a checkpoint on a node without a store. The log stays as it is, and the next start aligns the two."""
+        """Install a checkpoint on a node without a store. The log is left unchanged until the next startup."""
         if index < self.log.state.base.index:
             self._effects.discard_checkpoint(directory)
             on_done(False)
@@ -532,7 +593,7 @@ class RaftNode:
         self._installing = True
 
         def finish_installation(is_installed: bool) -> None:
-            # After a success the node restarts, and must accept no second store until then.
+            # On success the node will restart, and must not accept another store before then.
             self._installing = is_installed
             on_done(is_installed)
 
@@ -542,21 +603,22 @@ class RaftNode:
         """Rewrite the log from memory, unless a compaction has removed the damaged segment meanwhile."""
         self._advance_core()
         if any(segment.path == damaged_path for segment in self.log.list_segments()):
-            _log.error("a file of the Raft log is damaged or missing", file=str(damaged_path))
+            _log.error("a Raft log file is damaged or missing", file=str(damaged_path))
             self._report_applied_index()
             rewrite_log(self.core, self.log, durable_index, self._options)
 
     def _end_vote_delay_if_due(self) -> None:
+        """Resume normal voting once a leader is known, or `vote_delay_s` has passed since startup."""
         is_overdue = self._ticks * self._options.tick_ms >= self._options.vote_delay_s * 1000
         if not self._is_vote_delayed or not (self.status.leader or is_overdue):
             return
         if not self.status.leader:
-            _log.warning("this node votes although a voter is missing. Writes that only that voter has may be lost")
+            _log.warning("voting although a voter is missing; writes stored only on that voter may be lost")
         self._is_vote_delayed = False
         self.core.set_vote_delayed(False)
         self.log.clear_tail_lost()
 
-    # --- regular checks
+    # --- periodic checks
 
     def _on_leader_changed(self) -> None:
         self.update_status()
@@ -565,18 +627,19 @@ class RaftNode:
         self._effects.on_leader_changed()
 
     def _fail_orphaned_proposals(self) -> None:
-        """Fail proposals from a lost leadership if their outcome stays unknown for too long."""
+        """After losing leadership, fail the proposals whose outcome is still unknown after `orphan_grace_s`."""
         if self._leadership_lost_tick is None or not self._appended:
             return
-        if (self._ticks - self._leadership_lost_tick) * self._options.tick_ms >= self._options.orphan_grace_s * 1000:
+        elapsed_ms = (self._ticks - self._leadership_lost_tick) * self._options.tick_ms
+        if elapsed_ms >= self._options.orphan_grace_s * 1000:
             detail = f"node {self.node_id} lost leadership before a majority stored the write"
             self._fail_proposals(self._appended.clear(), OutcomeUnknown(detail=detail))
 
     def _should_start_first_election(self) -> bool:
         """Return whether this node should start the first election of a new cluster, without waiting for a timeout.
 
-        A node that has never voted, with an empty log, may also be new in an existing cluster. Then the other nodes
-        refuse the pre-vote, because they have a leader.
+        A node with an empty log that has never voted could also be joining an existing cluster. That is harmless,
+        because the other nodes have a leader and reject its pre-vote.
         """
         status = self.core.status()
         is_new = not status.vote and status.last_index < status.first_index
@@ -586,22 +649,23 @@ class RaftNode:
         self.core.advance_apply_to(self._membership.limit_applied_index(self._applier.applied))
 
     def _check_log_size(self) -> None:
+        """Start a log compaction if one is due. The applier thread first syncs the store, then `_compact_log` runs."""
         self._size_check_threshold = max(self._size_check_threshold, self.log.size + self._options.segment_bytes)
         is_due = self.log.size > self._options.compact_bytes and not self._sync_requested
-        # A log may be retained for days. The store is synced only if that allows a compaction.
+        # The log may be retained for days, so only sync the store if that would allow a compaction.
         if is_due and self._find_compaction_index(self._committed):
             self._sync_requested = True
             self._applier.request_sync(lambda index: self._post(lambda: self._compact_log(index)))
 
     def _probe_if_silent(self) -> None:
-        """Send something to the peers if none of them sends anything.
+        """If this node is not a voter and hears from no peer, probe the peers to find out whether it was removed.
 
-        A voter would start an election and get answers, but a node without a vote cannot do that. The leader that
-        removed it may have died before it could report the removal.
+        The leader that removed it may have died before reporting the removal. A voter would find out by starting an
+        election, but other nodes cannot do that.
         """
-        if self.node_id not in self.status.voters and not any(
-            self._is_peer_active(node) for node in self._last_contact_ticks
-        ):
+        if self.node_id in self.status.voters:
+            return
+        if not any(self._is_peer_active(node) for node in self._last_contact_ticks):
             self._effects.probe_peers()
 
     def _find_compaction_index(self, durable_index: int) -> int:
@@ -622,6 +686,7 @@ class RaftNode:
         return max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
 
     def _compact_log(self, durable_index: int) -> None:
+        """Drop unneeded entries from disk and memory, now that the store is synced up to `durable_index`."""
         self._sync_requested = False
         self._report_applied_index()
         index = self._find_compaction_index(min(durable_index, self.core.status().applied))
@@ -650,7 +715,10 @@ class RaftNode:
     # --- for other threads
 
     def build_status(self, *, removed: Collection[int] = ()) -> ConsensusStatus:
-        """Return the status, which is up to one tick old. `removed` are the ids of removed nodes."""
+        """Return the status, which may be up to one tick old. May be called from any thread.
+
+        If the leader is one of the `removed` node ids, it is reported as unknown.
+        """
         status = self.status
         peers = {
             node: PeerProgress(
@@ -678,9 +746,9 @@ class RaftNode:
         )
 
     def get_acknowledged_position(self, node: int) -> tuple[int, int]:
-        """Return the term in which this node leads, and the last index that `node` acknowledged. Any thread.
+        """Return this leader's term, and the last index that `node` acknowledged. May be called from any thread.
 
-        Returns (0, 0) if this node is not the leader.
+        Return (0, 0) if this node is not the leader.
         """
         status = self.status
         if status.role != NODE_ROLE_LEADER:
@@ -703,63 +771,70 @@ def pack_proposals(proposals: Iterable[Proposal], *, max_commands: int, max_byte
     packed: list[PackedEntry] = []
     parts: list[bytes] = []
     ids: list[int] = []
-    command_count = entry_bytes = 0
+    command_count = 0
+    entry_bytes = 0
     for proposal in proposals:
-        if ids and (command_count + proposal.commands > max_commands or entry_bytes + len(proposal.data) > max_bytes):
+        proposal_bytes = len(proposal.data)
+        overflows = command_count + proposal.commands > max_commands or entry_bytes + proposal_bytes > max_bytes
+        if ids and overflows:
             packed.append(PackedEntry(b"".join(parts), ids))
             parts = []
             ids = []
             command_count = 0
             entry_bytes = 0
-        # Encoded messages can be concatenated: the result has the commands of both.
+        # Concatenating encoded LogEntry messages yields one LogEntry that contains all their commands.
         parts.append(proposal.data)
         ids.append(proposal.proposal_id)
         command_count += proposal.commands
-        entry_bytes += len(proposal.data)
+        entry_bytes += proposal_bytes
     if ids:
         packed.append(PackedEntry(b"".join(parts), ids))
     return packed
 
 
 class AppendedProposals:
-    """The entries that this node appended as leader and that are not committed yet, by index.
+    """Tracks the uncommitted entries that this node appended as the leader, to detect proposals that were lost.
 
-    (index, term) identifies an entry forever. A proposal has certainly failed only if another entry is committed at its
-    index, or one of a later term before it. An entry that was only overwritten in this log may exist on another node,
-    and a later leader may commit it.
+    An index and a term identify an entry forever. A proposal is only certain to be lost once a different entry is
+    committed at its index, or an entry from a later term is committed before it. An entry that was merely overwritten
+    in this log may still exist on another node, and a later leader may commit it.
     """
 
     def __init__(self) -> None:
-        # (index, term, proposal ids)
+        # (index, term, proposal ids), sorted by index. These are plain tuples because they are on the write path.
         self._entries: list[tuple[int, int, list[int]]] = []
 
     def __bool__(self) -> bool:
         return bool(self._entries)
 
     def get_last_index_in_term(self, term: int) -> int:
-        """Return the index of the last entry if it is of `term`, or 0. Others may never be committed."""
-        return self._entries[-1][0] if self._entries and self._entries[-1][1] == term else 0
+        """Return the last entry's index if it is from `term`, or else 0, as older entries may never be committed."""
+        if not self._entries:
+            return 0
+        last_index, last_term, _ = self._entries[-1]
+        return last_index if last_term == term else 0
 
     def add(self, index: int, term: int, proposal_ids: list[int]) -> None:
-        """Add an appended entry."""
+        """Start tracking a newly appended entry."""
         bisect.insort(self._entries, (index, term, proposal_ids))
 
     def pop_lost_proposals(self, committed_entries: Sequence[CommittedEntry]) -> list[int]:
-        """Remove the entries that were committed. Return the ids of proposals that were replaced by other entries."""
+        """Stop tracking the entries whose fate is now decided. Return the ids of the proposals that were lost."""
         first_index = committed_entries[0].index
         lost_ids: list[int] = []
         for index, term, proposal_ids in self._pop_entries_through(committed_entries[-1].index):
             if index < first_index or committed_entries[index - first_index].term != term:
                 lost_ids += proposal_ids
-        # Terms never decrease along a log, so no entry of an older term can follow. A leader that was elected again
-        # must not wait for those indexes: its pacer may hold back all further proposals until these have an outcome.
+
+        # Terms never decrease along a log, so any remaining entries from older terms are lost too. A re-elected leader
+        # cannot wait to reach their indexes, because its pacer may hold back all new proposals until they are resolved.
         last_term = committed_entries[-1].term
         lost_ids += [lost_id for _, term, proposal_ids in self._entries if term < last_term for lost_id in proposal_ids]
         self._entries = [(index, term, ids) for index, term, ids in self._entries if term >= last_term]
         return lost_ids
 
     def pop_proposals_through(self, index: int) -> list[int]:
-        """Remove the entries up to `index` after a state transfer hid their outcomes. Return their proposal ids."""
+        """Stop tracking the entries up to `index`, which a state transfer skipped. Return their proposal ids."""
         return [proposal_id for _, _, proposal_ids in self._pop_entries_through(index) for proposal_id in proposal_ids]
 
     def clear(self) -> list[int]:
@@ -775,30 +850,30 @@ class AppendedProposals:
         return popped
 
 
-# Limit of the events processed at once, so that ticks are not delayed.
+# The maximum number of events per batch, so that ticks are not delayed.
 _MAX_EVENTS = 4096
 _STOP_TIMEOUT_S = 10.0
 
 
 class RaftThread:
-    """Drives a Raft node on its own thread. Only the disk can block it."""
+    """Drives a Raft node on a dedicated thread, which is only ever held up by disk I/O."""
 
     def __init__(self, options: ConsensusOptions) -> None:
         self._options = options
         # Any thread may put events into it.
         self.inbox: queue.SimpleQueue[RaftEvent] = queue.SimpleQueue()
-        # Total size of the peers' messages that were taken out of the inbox. `PeerService` limits those inside.
+        # The total size of the peer messages taken from the inbox. `PeerService` uses it for backpressure.
         self.peer_bytes_dequeued = 0
         self._stopping = False
         self._thread: threading.Thread | None = None
 
     def start(self, node: RaftNode) -> None:
         """Start the thread."""
-        self._thread = threading.Thread(target=self._run_event_loop, args=(node,), name="quiesce-raft", daemon=True)
+        self._thread = threading.Thread(target=self._run_raft_loop, args=(node,), name="quiesce-raft", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread. Waiting events are dropped. Gives up after a timeout if the disk hangs."""
+        """Stop the thread, dropping any queued events. Gives up after a timeout if the disk hangs."""
         self._stopping = True
         self.wake()
         if self._thread is not None:
@@ -808,12 +883,14 @@ class RaftThread:
         """Make the node run once, even without an event. Any thread may call it."""
         self.inbox.put(_do_nothing)
 
-    def _run_event_loop(self, node: RaftNode) -> None:
+    def _run_raft_loop(self, node: RaftNode) -> None:
+        """The Raft thread's main loop: pass inbox events to `node` in batches, and tick it every `tick_ms`."""
         clock = self._options.monotonic
         tick_s = self._options.tick_ms / 1000
         try:
             next_tick = clock() + tick_s
             while not self._stopping:
+                # Wait for an event until the next tick is due, then drain the inbox without blocking.
                 events: list[RaftEvent] = []
                 wait_s = next_tick - clock()
                 try:
@@ -829,13 +906,14 @@ class RaftThread:
                     pass
                 if events:
                     node.process_events(events)
+
                 now = clock()
                 if now >= next_tick:
                     node.tick()
-                    # Missed ticks are not made up for: after a pause, a process must hear its peers before it starts an
+                    # Skip missed ticks, so that a process that was paused hears from its peers before it starts an
                     # election.
                     next_tick = max(next_tick + tick_s, now)
-        except BaseException as error:  # noqa: BLE001 - the core may be inconsistent, so the process must end
+        except BaseException as error:  # noqa: BLE001 - the core may be inconsistent, so the process must exit
             self._options.on_fatal(error)
 
 

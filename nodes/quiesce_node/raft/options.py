@@ -1,4 +1,4 @@
-"""Settings of a node's consensus."""
+"""A node's Raft settings, including the clocks, disk and callbacks that tests and simulations replace."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ SaltGenerator = Callable[[], int]
 
 
 def generate_salt() -> int:
-    """Return a random salt for a new segment of the log."""
+    """Return a random salt for a new log segment."""
     return secrets.randbits(32)
 
 
 @dataclass(frozen=True, slots=True)
 class ConsensusOptions:
-    """Intervals, limits and callbacks. The defaults are those of the daemon."""
+    """Intervals, limits and callbacks for Raft. The defaults are the values that the daemon uses."""
 
-    # The unit of time of Raft, and the interval of heartbeats in that unit.
+    # Raft measures time in ticks of this length.
     tick_ms: int = 50
     heartbeat_ticks: int = 2
-    # A follower that hears no leader starts an election after one to two times this many ticks.
+    # A follower starts an election after not hearing from a leader for one to two times this many ticks.
     election_ticks: int = 20
 
     # Maximum number and size of the commands in one log entry. A larger command gets its own entry.
@@ -38,23 +38,24 @@ class ConsensusOptions:
     # Maximum number and size of the unacknowledged appends to one follower. A larger entry is sent alone.
     inflight_messages: int = 128
     message_bytes: int = MEBIBYTE
-    # Limits of the commands that wait for their outcome, and of the readers that wait for a barrier.
+    # Maximum number and total size of the commands that are waiting for their outcome.
     waiting_proposals: int = 16_384
     waiting_bytes: int = 64 * MEBIBYTE
+    # Maximum number of readers that are waiting for a read barrier.
     waiting_readers: int = 65_536
     # After losing leadership, a node waits this long for the outcome of its proposals.
     orphan_grace_s: float = 1.0
 
     # Maximum size of the committed entries that wait in the applier's queue.
     apply_bytes: int = 16 * MEBIBYTE
-    # Maximum size of the log, on disk and in memory. Above it a follower accepts no appends and a leader no proposals.
-    # Messages that were received earlier may add twice `peer_inbox_bytes`, or `waiting_bytes`.
+    # Maximum size of the log, on disk and in memory. Above it, a follower drops appends and a leader rejects proposals.
+    # Messages that were already received can overshoot it by twice `peer_inbox_bytes`, or by `waiting_bytes`.
     memory_bytes: int = 384 * MEBIBYTE
     # Maximum size of the queued messages from all peers, and to one peer.
     peer_inbox_bytes: int = 64 * MEBIBYTE
     peer_outbox_bytes: int = 64 * MEBIBYTE
 
-    # The size of one file of the log.
+    # The size of one log file.
     segment_bytes: int = SEGMENT_BYTES
     # Above `compact_bytes` the log is compacted. At least `keep_bytes` remain for slow followers.
     compact_bytes: int = 64 * MEBIBYTE
@@ -81,7 +82,7 @@ class ConsensusOptions:
     # A removed node waits at most this long until a majority of the others knows of its removal.
     removal_timeout_s: float = 30.0
 
-    # A node that may have lost the end of its log delays its vote for at most this long.
+    # A node that may have lost the tail of its log delays its vote for at most this long.
     vote_delay_s: float = 30.0
     # False during a repair: the node stores entries and votes, but applies nothing and never campaigns.
     has_store: bool = True
@@ -90,7 +91,7 @@ class ConsensusOptions:
 
     # The highest command level that this node supports. It reports this to the other nodes.
     level: int = 0
-    # Initial election priority. With equal logs, a node refuses its vote to a candidate of lower priority.
+    # Initial election priority. If their logs are equal, a node does not vote for a lower-priority candidate.
     priority: int = 0
     disk: Disk = field(default_factory=Disk)
     new_salt: SaltGenerator = generate_salt
@@ -103,7 +104,7 @@ class ConsensusOptions:
     on_fatal: Callable[[BaseException], None] = exit_with_error
 
     def with_election_timeout(self, timeout_ms: int) -> ConsensusOptions:
-        """Return these options with another election timeout.
+        """Return a copy of these options with a different election timeout.
 
         A shorter timeout shortens the tick, so that it still covers as many heartbeats. A longer timeout does not slow
         the heartbeats down, because other nodes may still have the old timeout during a rolling restart.
@@ -112,7 +113,7 @@ class ConsensusOptions:
         return replace(self, tick_ms=tick_ms, election_ticks=timeout_ms // tick_ms)
 
     def resize_log(self, hold_bytes: int) -> ConsensusOptions:
-        """Return these options with another `hold_bytes`. A shorter log shrinks in all its parts."""
+        """Return a copy with a different `hold_bytes`. A smaller value scales down segment and compaction sizes too."""
         factor = min(1.0, hold_bytes / self.hold_bytes)
         return replace(
             self,
@@ -127,6 +128,6 @@ class ConsensusOptions:
     def checkpoint_hold_bytes(self) -> int:
         """Up to this log size, entries are kept for checkpoint transfers.
 
-        The rest is reserved for catching up afterwards.
+        The rest of `hold_bytes` is reserved for catching up after the transfer.
         """
         return self.hold_bytes // 4 * 3

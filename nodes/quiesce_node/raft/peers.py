@@ -1,6 +1,8 @@
-"""The other nodes: the links to them, their clocks, and the answers to their calls. Used on the event loop.
+"""Communication with the other nodes (peers). Runs on the event loop.
 
-Links are opened and closed as the membership changes.
+`Peers` maintains one outgoing `PeerLink` per peer, and opens and closes links as the membership changes. `PeerService`
+handles incoming calls, and queues their Raft messages for the Raft thread. Each batch of messages also carries the
+sender's clock and disk state. transport.py implements the wire protocol.
 """
 
 from __future__ import annotations
@@ -41,14 +43,15 @@ _log = structlog.get_logger(__name__)
 REMOVED_LINK_GRACE_S = 10.0
 # Maximum number of links to nodes that are not known as members. The oldest is closed first.
 _MAX_NON_MEMBERS = 8
-# Timeout for asking a leader what this node has acknowledged, and pause before the next question.
+# The timeout for asking a leader what this node has acknowledged.
 _QUERY_TIMEOUT_S = 5.0
+# The minimum pause between two such queries.
 _QUERY_PAUSE_S = 1.0
 _BACKPRESSURE_POLL_S = 0.005
 
 
 class DiskState(NamedTuple):
-    """What a node reports about its disk with its messages. The fields are those of `RaftBatch`."""
+    """The disk state that a node sends along with its Raft messages. `RaftBatch` documents the fields."""
 
     disk_full: bool = False
     refuses_writes: bool = False
@@ -60,10 +63,13 @@ class DiskState(NamedTuple):
 
 
 class Peers:
-    """The other nodes and the links to them.
+    """The links to the other nodes, and the latest clock, disk and store reports received from them.
 
-    `members` maps node ids to addresses and includes this node. The addresses of the others are used until
-    `update_membership` gets a membership. This node reports its own address to the peers at all times.
+    Args:
+        members: the address of each node, including this one. `update_membership` replaces these addresses, but
+            this node keeps advertising its own address as given here.
+        on_unreachable: called with a peer's id when messages to it may have been lost.
+        on_refused: called with the id of a peer that reports that this node was removed.
     """
 
     def __init__(
@@ -77,17 +83,22 @@ class Peers:
         on_refused: Callable[[int], None],
         get_first_log_index: Callable[[], int] = lambda: 0,
     ) -> None:
+        """Set up the tracking of the other nodes. `members` maps node ids to addresses, and all dicts use these ids.
+
+        `on_unreachable` receives the id of a peer to which messages could not be sent. `on_refused` receives the id
+        of a peer that reports that this node was removed from the cluster.
+        """
         self._node_id = node_id
         self._members = dict(members)
         self._get_first_log_index = get_first_log_index
-        # How this node introduces itself to the others.
+        # Identifies this node at the start of each outgoing connection.
         self.hello = PeerHello(
             cluster_id=cluster_id,
             from_node_id=node_id,
             from_address=self._members.get(node_id, ""),
             level=options.level,
         )
-        # How the connected nodes have introduced themselves.
+        # The hello message of each peer that is currently connected to this node.
         self.callers: dict[int, PeerHello] = {}
         self._options = options
         self._on_unreachable = on_unreachable
@@ -96,18 +107,21 @@ class Peers:
         self.disk_state = DiskState()
         # What the voters have reported about their disks.
         self._disk_states: dict[int, DiskState] = {}
-        # What this node reports about its store, and the last report of each other node.
+        # What this node reports about its store.
         self.replica_report = ReplicaReport()
+        # The latest store report from each peer.
         self.replica_reports: dict[int, ReplicaReport] = {}
         self._clocks = PeerClocks(options.monotonic)
         self._links: dict[int, PeerLink] = {}
+        # Nodes that contacted this node and have a link, but are not known to be members. Oldest first.
         self._non_members: list[int] = []
         self._running = False
         self._tasks: set[asyncio.Task[None]] = set()
+        # The running query that asks the leader which entries this node has acknowledged.
         self._query_task: asyncio.Task[None] | None = None
         # Ids of removed members. They are never used again.
         self.removed: frozenset[int] = frozenset()
-        # The members that have a vote. Until a membership is known: all.
+        # The voting members. All members count as voters until a membership is known.
         self.voters: frozenset[int] = frozenset(members)
 
     @property
@@ -117,7 +131,7 @@ class Peers:
 
     @property
     def addresses(self) -> Mapping[int, str]:
-        """The address of each member for clients, including this node."""
+        """The client address of each member, including this node."""
         return {node: to_client_address(address) for node, address in self._members.items()}
 
     def start(self) -> None:
@@ -141,13 +155,13 @@ class Peers:
                 link.enqueue(message)
 
     def get_internal_address(self, node: int) -> str:
-        """Return where the link to a node leads. Raises ConnectionError if there is none."""
+        """Return the internal address that the link to a node uses. Raises ConnectionError if there is no link."""
         if (link := self._links.get(node)) is None:
-            raise ConnectionError(f"node {node} is no member")
+            raise ConnectionError(f"node {node} is not a member")
         return to_internal_address(link.address)
 
     def update_membership(self, membership: Membership) -> None:
-        """Use a membership that was applied."""
+        """Adopt an applied membership: connect to new and moved members, and disconnect from removed ones."""
         previous_members = self._members
         previously_removed = self.removed
         self._members = {node.node_id: node.address for node in membership.nodes}
@@ -160,6 +174,7 @@ class Peers:
             if node in self.removed - previously_removed:
                 self._spawn_task(self._close_link_after_grace(node))
             elif self._members.get(node) not in (None, previous_members.get(node), link.address):
+                # The member has moved to an address that the link is not using yet. The link is reopened below.
                 self._close_link(node)
         self._open_missing_links()
 
@@ -177,11 +192,11 @@ class Peers:
                 link.send_replica_report(report)
 
     def get_voter_disk_states(self) -> dict[int, DiskState]:
-        """Return what the other voters have reported about their disks. A removed node no longer counts."""
+        """Return the latest disk state reported by each of the other current voters."""
         return {node: state for node, state in self._disk_states.items() if node in self.voters}
 
     def get_supported_levels(self) -> Mapping[int, int]:
-        """Return the highest level that each connected node supports, and this one."""
+        """Return the highest cluster level supported by this node and by each connected peer."""
         return {hello.from_node_id: hello.level for hello in (*self.callers.values(), self.hello)}
 
     def get_quorum_time_ms(self) -> int:
@@ -189,10 +204,10 @@ class Peers:
         return self._clocks.get_quorum_time_ms(self.voters, self._node_id, int(self._options.clock() * 1000))
 
     def record_contact(self, node: int, address: str, clock_ms: int = 0, disk_state: DiskState | None = None) -> None:
-        """Process the sender data of a message. The sender was not removed, and can be reached at `address`.
+        """Record the address, clock and disk state that a peer sent. The peer must not be a removed member.
 
-        If the sender is not a known member, a link to it is opened. If it is, `address` is tried when the known address
-        fails: the membership here may be outdated.
+        This node's membership may be outdated. So a link is opened even to an unknown sender, and for a known member,
+        `address` becomes the fallback in case the known address fails.
         """
         if node in self.voters:
             self._clocks.record_peer_time(node, clock_ms)
@@ -209,21 +224,26 @@ class Peers:
             link.alternative_address = address
 
     def probe_all(self) -> None:
-        """Send something to every member, to learn whether it refuses this node."""
+        """Probe every peer, to find out whether this node was removed from the cluster."""
         for link in self._links.values():
             link.send_probe()
 
     def query_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
         """Ask a leader what this node has acknowledged. `on_response` gets (term, index).
 
-        The leader is called at its address in the membership. If it does not answer, nothing happens: it will repeat
-        its claim, and this node asks again. Only one question is open at a time.
+        The leader is called at its address in the membership. A failed query is not retried, because the leader will
+        repeat its claim and trigger a new one. Only one query runs at a time.
         """
         if self._query_task is None and self._running:
             self._query_task = self._spawn_task(self._fetch_acknowledged_index(leader, on_response))
             self._query_task.add_done_callback(lambda _: setattr(self, "_query_task", None))
 
     async def _fetch_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
+        """Ask `leader` to confirm its claim that this node acknowledged entries that are missing from its log.
+
+        `on_response` receives the leader's term and the acknowledged index. Failures are only logged. The final pause
+        limits the rate of queries.
+        """
         address = self._members.get(leader)
         if address is None:
             _log.warning(
@@ -242,7 +262,7 @@ class Peers:
                     timeout_s=_QUERY_TIMEOUT_S,
                 )
                 _log.warning(
-                    "the leader was asked which entries this node acknowledged",
+                    "asked the leader which entries this node acknowledged",
                     leader=leader,
                     term=response.term,
                     index=response.index,
@@ -250,7 +270,7 @@ class Peers:
                 on_response(response.term, response.index)
             except QuiesceError as error:
                 _log.warning(
-                    "the leader reports missing entries in this log, but does not confirm them",
+                    "the leader reports missing entries in this log, but could not confirm them",
                     leader=leader,
                     error=str(error),
                 )
@@ -297,10 +317,10 @@ class Peers:
 class PeerClocks:
     """The clocks of the peers, as reported in their messages.
 
-    A delayed message makes its sender's clock look late, never early.
+    A delayed message makes the sender's clock appear to be behind, never ahead.
 
     Args:
-        monotonic: returns seconds.
+        monotonic: the local monotonic clock, in seconds.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
@@ -309,7 +329,7 @@ class PeerClocks:
         self._offsets_ms: dict[int, int] = {}
 
     def record_peer_time(self, node_id: int, clock_ms: int) -> None:
-        """Record the time at which a peer sent a message. 0: the peer did not report it."""
+        """Record the time at which a peer sent a message. A `clock_ms` of 0 means that it was not reported."""
         if clock_ms:
             self._offsets_ms[node_id] = clock_ms - int(self._monotonic() * 1000)
 
@@ -323,11 +343,14 @@ class PeerClocks:
             elif node in self._offsets_ms:
                 times_ms.append(now_ms + self._offsets_ms[node])
         majority = len(voters) // 2 + 1
-        return max(0, sorted(times_ms, reverse=True)[majority - 1]) if len(times_ms) >= majority else 0
+        if len(times_ms) < majority:
+            return 0
+        latest_first = sorted(times_ms, reverse=True)
+        return max(0, latest_first[majority - 1])
 
 
 class PeerService:
-    """Answers the calls of the other nodes: passes messages and checkpoints to the Raft node."""
+    """Handles calls from other nodes, and passes their messages and checkpoints to the Raft node."""
 
     def __init__(
         self,
@@ -342,6 +365,10 @@ class PeerService:
         get_acknowledged_position: Callable[[int], tuple[int, int]],
         on_replica_report: Callable[[int, ReplicaReport], None],
     ) -> None:
+        """Set up the handlers for incoming calls from other nodes.
+
+        Both callbacks take a node id. `get_acknowledged_position` returns (term, last index that it acknowledged).
+        """
         self._on_replica_report = on_replica_report
         self._node_id = node_id
         self._cluster_id = cluster_id
@@ -351,7 +378,7 @@ class PeerService:
         self.checkpoints = checkpoints
         self._options = options
         self._get_acknowledged_position = get_acknowledged_position
-        # Total size of the messages that were put into the inbox of the Raft thread.
+        # The total size of the messages queued in the Raft thread's inbox since startup.
         self._received_bytes = 0
         self.handlers: PeerHandlers = {
             PeerHello.METHOD_SEND_MESSAGES: self._receive_messages,
@@ -362,9 +389,10 @@ class PeerService:
         }
 
     async def _receive_messages(self, call: IncomingCall) -> None:
-        """Receive Raft messages in order, until the sender closes the connection (EOFError).
+        """Queue a peer's Raft messages for the Raft thread, until the peer closes the connection (EOFError).
 
-        To slow down a sender, this method stops reading.
+        The clock, disk state and store report in each batch are recorded too. While the Raft thread's inbox is full,
+        this method stops reading, which applies backpressure to the sender.
         """
         caller = call.caller
         max_bytes = self._options.peer_inbox_bytes
@@ -390,6 +418,7 @@ class PeerService:
                 if batch.HasField("replica"):
                     self._peers.replica_reports[sender] = batch.replica
                     self._on_replica_report(sender, batch.replica)
+
                 messages = list(batch.messages)
                 size = sum(map(len, messages))
                 self._received_bytes += size
@@ -398,25 +427,25 @@ class PeerService:
                 while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
                     await asyncio.sleep(_BACKPRESSURE_POLL_S)
         finally:
-            # The node may have a new connection already.
+            # The peer may have reconnected already.
             if self._peers.callers.get(sender) is caller:
                 del self._peers.callers[sender]
 
     async def _receive_offer(self, call: IncomingCall) -> ReceivedState:
-        """Return which parts of a checkpoint this node has already."""
+        """Return the parts of the offered checkpoint that this node has already received."""
         self._check_caller(call.caller)
         return await self.checkpoints.accept_offer(call.caller.from_node_id, await call.read_request(StateOffer))
 
     async def _receive_checkpoint(self, call: IncomingCall) -> StateInstalled:
-        """Receive a checkpoint, and answer after it is installed."""
+        """Receive a checkpoint, and respond once it is installed."""
         self._check_caller(call.caller)
         await self.checkpoints.receive(call.caller.from_node_id, call.read_requests(StateChunk))
         return StateInstalled()
 
     async def _handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
-        """Answer a starting node that this node has met all initial members, and takes part in the cluster.
+        """Tell a bootstrapping node that this node has finished bootstrapping and is running Raft.
 
-        This node may already rely on a vote or an acknowledgement of the caller.
+        This node may already rely on a vote or an acknowledgement from the caller.
         """
         await call.read_request(MeetRequest)
         if call.caller.cluster_id not in (self._cluster_name, self._cluster_id):
@@ -445,19 +474,21 @@ _BATCH_BYTES = MEBIBYTE
 WRITE_TIMEOUT_S = 10.0
 _MIN_BACKOFF_S = 0.1
 _MAX_BACKOFF_S = 1.0
-# After this time without a connection, the log says so.
+# A warning is logged after this long without a working connection.
 _WARN_AFTER_S = 10.0
 
 
 class PeerLink:
-    """The link to one peer. Used only on the event loop.
+    """An outgoing message queue and connection to one peer. Used only on the event loop.
 
-    Raft repeats lost messages. So no message is kept for an unreachable peer; `on_unreachable` is called instead.
-    `on_refused` is called if the peer answers that this node was removed from the cluster.
+    Raft retransmits lost messages, so messages for an unreachable peer are dropped.
 
     Args:
-        hello: how this node introduces itself.
-        address: the address of the peer, as in the membership.
+        hello: identifies this node to the peer.
+        address: the peer's address, as listed in the membership.
+        max_bytes: the queue size limit.
+        on_unreachable: called when the connection fails or the queue overflows.
+        on_refused: called when the peer responds that this node was removed from the cluster.
     """
 
     def __init__(
@@ -473,6 +504,11 @@ class PeerLink:
         on_refused: Callable[[int], None],
         get_first_log_index: Callable[[], int] = lambda: 0,
     ) -> None:
+        """Set up the outgoing message queue for one peer. Messages that would exceed `max_bytes` are dropped.
+
+        `on_unreachable` is called when the queue overflows or the connection fails, and `on_refused` when the peer
+        reports that this node was removed from the cluster. Both receive `peer_id`.
+        """
         self._hello = hello
         self._get_first_log_index = get_first_log_index
         self.peer_id = peer_id
@@ -485,13 +521,14 @@ class PeerLink:
         self.disk_state = disk_state
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
+        # Whether to send a batch even if the queue is empty.
         self._probe_pending = False
         self._replica_report = ReplicaReport()
         self._is_report_pending = False
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
         self._queue_full = False
-        # Set if there is something to send, or if the connection has ended.
+        # Set when there is something to send, or when the connection closes.
         self._wakeup = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -519,7 +556,7 @@ class PeerLink:
         self._wakeup.set()
 
     def send_probe(self) -> None:
-        """Send a batch even if it is empty: the peer may answer that this node was removed."""
+        """Send a batch even if it is empty, so that the peer can respond if this node was removed."""
         self._probe_pending = True
         self._wakeup.set()
 
@@ -531,6 +568,11 @@ class PeerLink:
             self.send_probe()
 
     async def _run_send_loop(self) -> None:
+        """Keep a connection to the peer open, and send the queued messages over it. Runs until cancelled.
+
+        After a failure, drop the queue and reconnect with exponential backoff, alternating between the peer's two
+        known addresses. A long outage is logged once.
+        """
         clock = asyncio.get_running_loop().time
         backoff_s = _MIN_BACKOFF_S
         last_healthy_at = clock()
@@ -549,18 +591,21 @@ class PeerLink:
                             await self._wakeup.wait()
                         await call.send(self._dequeue_batch(), timeout_s=WRITE_TIMEOUT_S)
                         backoff_s = _MIN_BACKOFF_S
-            except Exception as error:  # noqa: BLE001 - without this task, the peer would be cut off for ever
+            except Exception as error:  # noqa: BLE001 - if this task died, the peer would be cut off forever
                 if not isinstance(error, QuiesceError):
                     _log.exception("sending to a node failed unexpectedly", peer=self.peer_id)
                 _log.debug("peer lost", peer=self.peer_id, address=self.address, error=str(error))
                 if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
                     self._on_refused(self.peer_id)
-                if connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S:
+                # A connection that failed right away does not end an outage.
+                was_stable = connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S
+                if was_stable:
                     last_healthy_at = clock()
                     warned = False
                 elif clock() - last_healthy_at > _WARN_AFTER_S and not warned:
                     warned = True
                     _log.warning("a node cannot be reached at its internal port", peer=self.peer_id, error=str(error))
+
             self._queue.clear()
             self._queued_bytes = 0
             self._on_unreachable(self.peer_id)
@@ -569,6 +614,7 @@ class PeerLink:
             self.address, self.alternative_address = self.alternative_address, self.address
 
     def _dequeue_batch(self) -> RaftBatch:
+        """Build the next batch from up to _BATCH_BYTES of queued messages. A larger message is sent alone."""
         self._probe_pending = False
         messages: list[bytes] = []
         size = 0

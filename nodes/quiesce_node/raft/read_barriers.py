@@ -1,6 +1,8 @@
-"""The readers that wait in the Raft thread until their read barrier is passed. Pure.
+"""Tracks the readers that are waiting for a read barrier. Used on the Raft thread; does no I/O.
 
-Read barriers are the read-index rounds of Raft (dissertation, section 6.4).
+A read barrier makes a read linearizable. It is one round of Raft's ReadIndex protocol (dissertation, section 6.4): the
+leader confirms its leadership with a quorum and returns its commit index, and the reader waits until that index is
+applied locally.
 """
 
 from __future__ import annotations
@@ -18,19 +20,19 @@ class _ReadIndexRound:
 
 
 class ReadBarriers:
-    """Readers that wait for the answer to their round, and then until the index of the answer is applied.
+    """Holds each reader until its round returns a read index, and then until that index is applied.
 
-    A reader must come before its round starts. `new_context` must return a value that no other node and no earlier
-    process of this node has used. The leader identifies rounds by it.
+    A reader must arrive before its round starts. The leader identifies each round by its context, so `new_context`
+    must return a value that no other node, and no earlier run of this node, has used.
     """
 
     def __init__(self, new_context: Callable[[], bytes], *, retry_ticks: int) -> None:
         self._new_context = new_context
         self._retry_ticks = retry_ticks
         self._order = itertools.count()
-        # Rounds without an answer, by context, the oldest first.
+        # Unanswered rounds by context, oldest first.
         self.rounds: dict[bytes, _ReadIndexRound] = {}
-        # A heap of (index, order, reader): the index is not applied yet.
+        # A heap of (read index, tie-breaker, reader) for the answered rounds whose index is not applied yet.
         self.ready: list[tuple[int, int, object]] = []
 
     def begin_round(self, reader: object, tick: int) -> bytes:
@@ -53,7 +55,7 @@ class ReadBarriers:
         return contexts
 
     def record_read_index(self, context: bytes, index: int) -> None:
-        """Handle the answer to a round. It also answers all rounds that started earlier."""
+        """Record the read index returned for a round. It is also valid for all rounds that started earlier."""
         if context in self.rounds:
             for earlier in list(self.rounds):
                 heapq.heappush(self.ready, (index, next(self._order), self.rounds.pop(earlier).reader))
@@ -61,8 +63,9 @@ class ReadBarriers:
                     break
 
     def pop_ready_readers(self, applied_index: int) -> list[object]:
-        """Return the readers whose index is applied, now that `applied_index` is applied."""
+        """Remove and return the readers whose read index is at most `applied_index`."""
         released = []
         while self.ready and self.ready[0][0] <= applied_index:
-            released.append(heapq.heappop(self.ready)[2])
+            _, _, reader = heapq.heappop(self.ready)
+            released.append(reader)
         return released

@@ -1,7 +1,7 @@
-"""Reads the records of one segment of the Raft log. Pure. The format is in docs/formats/raft-log.md.
+"""Parses one segment (file) of the Raft log during recovery. Does no I/O. See docs/formats/raft-log.md for the format.
 
-`parse_segment` distinguishes a write that a crash cut short from damage. `salvage_segment` finds the records that
-damage has left intact.
+`parse_segment` distinguishes a torn write, which a crash cut short, from damage. `salvage_segment` finds the records
+that are still intact in a damaged segment.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _CRC_MASK = 0xFFFFFFFF
 
 
 class LogRecord(NamedTuple):
-    """A record that was read."""
+    """A valid record, with its byte offset in the segment."""
 
     offset: int
     type: int
@@ -63,12 +63,14 @@ def parse_segment(data: bytes, *, is_last: bool) -> ParsedSegment:
     except ValueError as error:
         raise SegmentCorruption(0, str(error)) from error
     segment = _read_consecutive_records(data, header, SEGMENT_HEADER_BYTES)
-    _check_rest(data, segment, is_last=is_last)
+    _check_trailing_bytes(data, segment, is_last=is_last)
     return segment
 
 
 def salvage_segment(data: bytes, number: int, *, is_last: bool) -> list[ParsedSegment]:
-    """Return each run of consecutive intact records in a damaged segment. Its header has the run's first sequence.
+    """Return each run of consecutive intact records in a damaged segment, as if it were a segment of its own.
+
+    `number` is the segment number from the file name, and `is_last` is whether this is the newest segment.
 
     Raises:
         SegmentCorruption: the end of the last segment is damaged, so the latest term and vote are unknown.
@@ -77,19 +79,21 @@ def salvage_segment(data: bytes, number: int, *, is_last: bool) -> list[ParsedSe
         header = SegmentHeader.decode(data)
         runs = _find_runs(data, number, header.salt) if header.number == number else []
     except ValueError:
-        # A derived salt could come from user data that looks like a record. Such data cannot span two real records, so
-        # only the first run is trusted, and in the last segment it must reach the end of the file.
+        # The header is damaged, so the checksum salt must be derived from a record. That "record" could be user data
+        # that imitates one. Such data cannot span two real records, so only the first run is trusted, and only if it
+        # reaches the end of the last segment.
         runs = _find_runs(data, number, _derive_salt(data))[:1] if is_last else []
         if runs and runs[0].length < len(data):
             runs = []
     if is_last:
         if not runs:
-            raise SegmentCorruption(0, "the segment has no intact end")
-        _check_rest(data, runs[-1], is_last=True)
+            raise SegmentCorruption(0, "the end of the segment is damaged")
+        _check_trailing_bytes(data, runs[-1], is_last=True)
     return runs
 
 
 def _find_runs(data: bytes, number: int, salt: int) -> list[ParsedSegment]:
+    """Search for the record magic, and return each run of valid records with consecutive sequence numbers."""
     runs = []
     next_sequence = 0
     offset = data.find(RECORD_MAGIC)
@@ -108,23 +112,24 @@ def _find_runs(data: bytes, number: int, salt: int) -> list[ParsedSegment]:
 
 
 def _derive_salt(data: bytes) -> int:
-    """Return the salt with which the first intact record of a segment is valid, or 0."""
+    """Recover a segment's salt from its first intact record. Return 0 if there is no such record."""
     offset = data.find(RECORD_MAGIC)
     while offset >= 0:
         crc_offset = offset + RECORD_HEADER_BYTES - _CRC_BYTES
-        # The salt is the start value of the header's CRC, and a CRC can be computed backwards.
+        # The salt is the initial value of the header's CRC, and a CRC can be computed backwards.
         register = int.from_bytes(data[crc_offset : crc_offset + _CRC_BYTES], "little") ^ _CRC_MASK
         for byte in reversed(data[offset:crc_offset]):
             register = _step_crc_back(register) ^ byte
         salt = register ^ _CRC_MASK
-        if (header := decode_record_header(data, offset, salt)) and _read_payload(data, offset, header, salt):
+        header = decode_record_header(data, offset, salt)
+        if header is not None and _read_payload(data, offset, header, salt):
             return salt
         offset = data.find(RECORD_MAGIC, offset + 1)
     return 0
 
 
 def _read_consecutive_records(data: bytes, header: SegmentHeader, offset: int) -> ParsedSegment:
-    """Read records from `offset` on, up to the first one that is invalid or out of sequence."""
+    """Read records starting at `offset`, up to the first one that is invalid or out of sequence."""
     records: list[LogRecord] = []
     while (record_header := decode_record_header(data, offset, header.salt)) is not None:
         payload = _read_payload(data, offset, record_header, header.salt)
@@ -141,7 +146,7 @@ def _read_payload(data: bytes, offset: int, header: RecordHeader, salt: int) -> 
     return payload if len(payload) == header.length and zlib.crc32(payload, salt) == header.payload_crc else None
 
 
-def _check_rest(data: bytes, segment: ParsedSegment, *, is_last: bool) -> None:
+def _check_trailing_bytes(data: bytes, segment: ParsedSegment, *, is_last: bool) -> None:
     """Raise SegmentCorruption if anything but a torn write follows the records that were read."""
     offset = segment.length
     if offset == len(data):
@@ -149,34 +154,42 @@ def _check_rest(data: bytes, segment: ParsedSegment, *, is_last: bool) -> None:
     sequence = segment.header.first_sequence + len(segment.records)
     record_header = decode_record_header(data, offset, segment.header.salt)
     if record_header is not None and record_header.sequence != sequence:
-        raise SegmentCorruption(offset, f"record {sequence} was expected and {record_header.sequence} found")
+        raise SegmentCorruption(offset, f"expected record {sequence}, but found record {record_header.sequence}")
     if not is_last:
         raise SegmentCorruption(offset, "the record is not valid, and others were written after it")
     _check_torn_write(data, offset, segment.header.salt, record_header)
 
 
 def _check_torn_write(data: bytes, offset: int, salt: int, header: RecordHeader | None) -> None:
-    """Raise SegmentCorruption unless the bytes at `offset` can be the remains of a write that a crash cut short."""
-    if header is None and len(data) - offset < RECORD_HEADER_BYTES:
-        return
-    end = None if header is None else offset + RECORD_HEADER_BYTES + header.length
-    if end is not None and end > len(data):
-        return
-    if end is not None and end < len(data):
-        raise SegmentCorruption(offset, "the record's checksum is wrong, and more follows it")
-    # Check for a flipped bit first: a damaged record may contain zeros, and the check for zero sectors would accept it.
-    payload = data[offset + RECORD_HEADER_BYTES :]
-    if (
-        has_header_bit_flip(data, offset, salt)
-        if header is None
-        else has_single_bit_flip(payload, header.payload_crc, salt)
-    ):
+    """Raise SegmentCorruption unless the invalid record at `offset` can be explained by a crash during its write.
+
+    A torn write is the last record in the file, and is either truncated or contains a sector of zeros. `header` is the
+    record's header, or None if the header itself is invalid.
+    """
+    if header is None:
+        if len(data) - offset < RECORD_HEADER_BYTES:
+            # The file ends inside the header.
+            return
+        has_bit_flip = has_header_bit_flip(data, offset, salt)
+    else:
+        end = offset + RECORD_HEADER_BYTES + header.length
+        if end > len(data):
+            # The file ends inside the payload.
+            return
+        if end < len(data):
+            raise SegmentCorruption(offset, "the record's checksum is wrong, and more data follows it")
+        has_bit_flip = has_single_bit_flip(data[offset + RECORD_HEADER_BYTES :], header.payload_crc, salt)
+
+    # Rule out a flipped bit first, because a damaged record may legitimately contain a sector of zeros.
+    if has_bit_flip:
         raise SegmentCorruption(offset, "one bit of the record is wrong")
+
     next_offset = data.find(RECORD_MAGIC, offset + 1)
     while next_offset >= 0:
         if decode_record_header(data, next_offset, salt) is not None:
             raise SegmentCorruption(offset, f"the record is not valid, and another follows it at byte {next_offset}")
         next_offset = data.find(RECORD_MAGIC, next_offset + 1)
+
     if not _has_zero_sector(data, offset):
         raise SegmentCorruption(offset, "the record's checksum is wrong")
 
@@ -211,7 +224,7 @@ def has_single_bit_flip(data: bytes, crc: int, salt: int) -> bool:
 
 
 def _step_crc_back(register: int) -> int:
-    """Return the register of a CRC-32 as it was before a zero byte."""
+    """Run a CRC-32 backwards by one step: return the register as it was before it processed a zero byte."""
     index, value = _BY_HIGH_BYTE[register >> 24]
     return (register ^ value) << 8 & _CRC_MASK | index
 

@@ -1,7 +1,10 @@
-"""Starts a Raft node from its disk: reads the log, aligns it with the store, and creates the Raft core.
+"""Raft recovery at startup: reads the log from disk, aligns it with the store, and creates the Raft core.
 
-A torn tail is cut off. Damaged entries are dropped if they are committed, and intact records follow them. Any other
-damage stops the node. See docs/decisions/0190-a-node-repairs-its-store.md.
+This runs on a worker thread before the Raft thread starts. Only `rewrite_log` is also used later, on the Raft thread.
+
+A torn tail (a final write that a crash interrupted) is truncated. Damaged entries are dropped if they are committed
+and are followed by intact records. Any other damage stops the node.
+See docs/decisions/0190-a-node-repairs-its-store.md.
 """
 
 from __future__ import annotations
@@ -51,16 +54,17 @@ _log = structlog.get_logger(__name__)
 def recover_raft_state(
     node_id: int, directory: Path, state: StateMachine, options: ConsensusOptions, *, priority: int
 ) -> tuple[RaftCore, DurableLog, int]:
-    """Recover the log in `directory`, and create a core that continues from its end. Blocking.
+    """Recover the log in `directory`, align it with the store, and create a Raft core from both. Blocking.
 
-    The third value is the index of the last entry that the store has applied. Without a store, it is the log's base.
+    Return the core, the open log, and the index of the last applied entry. For a node without a store, that index is
+    the log's base, just before its first entry. If recovery had to skip damage, the log is rewritten.
 
     Raises:
         DamagedLog: the log is damaged, or belongs to another store.
-        DamagedStore: the store is too old, and the log no longer has the entries that it needs next.
+        DamagedStore: the store is so old that the log no longer contains the entries it needs next.
         DiskFailed: a disk operation failed.
     """
-    # Keep `incoming`: the leader can resume an interrupted transfer from it.
+    # Outgoing checkpoints are useless after a restart. `incoming` is kept, because the leader can resume that transfer.
     options.disk.remove_tree(directory / "outgoing")
     with _disable_gc():
         recovered = recover_log(
@@ -77,9 +81,12 @@ def recover_raft_state(
             file=str(log.active_path),
             bytes=recovered.cut_bytes,
         )
+
     try:
-        if state.applied[0] > recovered.last_position.index > 0:
-            # Either a crash has interrupted a state transfer, or the log was shortened between two records.
+        store_index, _ = state.applied
+        if store_index > recovered.last_position.index > 0:
+            # The store is ahead of the log. Either a crash interrupted a state transfer, or the log was truncated
+            # exactly at a record boundary.
             mark_tail_lost(directory, options.disk)
         applied = log.state.base.index
         if options.has_store:
@@ -88,6 +95,7 @@ def recover_raft_state(
     except QuiesceError:
         log.close()
         raise
+
     log_state = log.state
     last_position = recovered.last_position
     core = RaftCore(
@@ -104,6 +112,7 @@ def recover_raft_state(
         max_inflight_msgs=options.inflight_messages,
         priority=priority,
     )
+
     if recovered.damage is not None and options.has_store:
         _log.error("the Raft log is damaged in entries that are no longer needed", **recovered.damage.fields)
         rewrite_log(core, log, state.sync_applied_entries(), options)
@@ -120,7 +129,7 @@ def recover_raft_state(
 
 
 def _find_configuration(recovered: RecoveredLog, state: StateMachine, *, has_store: bool) -> RaftConfiguration:
-    """Return the voters and learners. Raises DamagedLog if neither the store nor the log has them any more."""
+    """Return the voters and learners. Raises DamagedLog if they are missing from both the store and the log."""
     membership = state.membership if has_store else read_logged_membership(recovered.log)
     if membership is not None:
         return to_raft_configuration(membership)
@@ -134,7 +143,7 @@ def _find_configuration(recovered: RecoveredLog, state: StateMachine, *, has_sto
 def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: ConsensusOptions) -> None:
     """Replace the files of a damaged log with the entries in memory. The core must have nothing left to write.
 
-    Of the entries up to `durable_index`, which the store has durably applied, only `keep_bytes` are kept.
+    The store has durably applied the entries up to `durable_index`, so only the last `keep_bytes` of them are kept.
 
     Raises:
         DiskFailed: a disk operation failed.
@@ -144,6 +153,8 @@ def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: Co
     entries = [StoredEntry(*entry) for entry in tail]
     base_index = status.last_index - len(entries)
     base = LogPosition(base_index, core.term_at(base_index) or 0)
+
+    # The directory itself may be missing.
     directory = log.active_path.parent
     options.disk.make_directory(directory)
     options.disk.sync_directory(directory.parent)
@@ -165,11 +176,11 @@ def _disable_gc() -> Iterator[None]:
 
 @dataclass(slots=True)
 class RecoveredLog:
-    """A log that was read from disk. It is open for appending. `entries` are those after its base."""
+    """A log that was read from disk and is open for appending, together with the `entries` after its base."""
 
     log: DurableLog
     entries: list[StoredEntry]
-    # The damage that was skipped. It is still in the files.
+    # The damage that recovery skipped, if any. It remains in the files until the log is rewritten.
     damage: QuiesceError | None = None
     # The size of the torn tail that was cut off.
     cut_bytes: int = 0
@@ -196,10 +207,10 @@ def recover_log(
     segment_bytes: int = SEGMENT_BYTES,
     new_salt: SaltGenerator = generate_salt,
 ) -> RecoveredLog:
-    """Read the log in `directory`, and cut off a torn tail.
+    """Replay all segments in `directory`, truncate a torn tail, and open the log for appending.
 
-    With `applied`, the position of the store, damage is skipped if only committed entries are lost. The log then begins
-    after the damage. Without it, all damage is an error.
+    `applied` is the store's log position. If given, damage that only affects committed entries is skipped, and the
+    log then starts after the damage. If None, any damage is an error.
 
     Raises:
         DamagedLog: the log has damage that cannot be skipped. No segment was changed.
@@ -211,19 +222,27 @@ def recover_log(
     paths = disk.list(directory, ".log")
     if not paths:
         raise build_damaged_log_error(directory, 0, "there is no log")
+
     replay = _LogReplay(applied)
     files: list[SegmentFile] = []
     for path in paths:
-        data = disk.read(path) if path is paths[-1] else _read_old_segment(path, disk)
-        length = replay.replay_file(path, data, is_last=path is paths[-1])
+        is_last = path is paths[-1]
+        data = disk.read(path) if is_last else _read_old_segment(path, disk)
+        length = replay.replay_file(path, data, is_last=is_last)
         if replay.replaced_from is not None:
+            # This segment supersedes the earlier segments' entries from that index onward.
             invalidate_entries_from(replay.replaced_from, files)
         crc = zlib.crc32(memoryview(data)[:length])
-        files.append(SegmentFile(replay.segment_number, path, length, replay.segment_last_index, crc))
+        files.append(
+            SegmentFile(replay.segment_number, path, size=length, last_index=replay.segment_last_index, crc=crc)
+        )
+
+    # `path`, `data` and `length` now describe the last segment, which is the only one that can have a torn tail.
     state = replay.validate_final_state(path, length)
     if length < len(data):
         mark_tail_lost(directory, disk)
         disk.truncate(path, length)
+
     log = DurableLog(
         directory,
         state=state,
@@ -242,7 +261,7 @@ def recover_log(
 
 
 def _read_old_segment(path: Path, disk: Disk) -> bytes:
-    """Return the content of a segment. One with a bad sector counts as empty, which the replay treats as damage."""
+    """Read a segment. If it has a bad sector, return no data, which the replay treats as damage."""
     try:
         return disk.read(path)
     except DiskFailed as error:
@@ -252,14 +271,14 @@ def _read_old_segment(path: Path, disk: Disk) -> bytes:
 
 
 def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], store_path: str) -> int:
-    """Align the log with the last entry that the store has applied. Return the index of that entry.
+    """Make the log consistent with `applied`, the store's last (index, term). Return the index to resume from.
 
     A received checkpoint is installed in the store before it is recorded in the log. So if the store is ahead of the
-    log, the node crashed in between. Then the log restarts after the position of the store.
+    log, the node crashed in between, and the log is reset to start after the store's position.
 
     Raises:
         DamagedLog: the store has applied a different entry than the log has committed.
-        DamagedStore: the log no longer has the next entries that the store needs.
+        DamagedStore: the log no longer contains the entries that the store needs next.
     """
     state = recovered.log.state
     index, term = applied
@@ -267,24 +286,28 @@ def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], stor
         # An empty store is the state at INITIAL_INDEX.
         if index == 0 and state.base.index <= INITIAL_INDEX:
             return state.base.index
-        detail = f"it has the state at index {index}, but the log starts after index {state.base.index}"
+        detail = f"it is at log index {index}, but the log starts after index {state.base.index}"
         raise DamagedStore(path=store_path, detail=detail)
+
     hard_state = state.hard_state
     if recovered.get_term_at(index) == term:
+        # The normal case. The stored commit index may be stale, but an applied entry must have been committed.
         if index > hard_state.commit:
             recovered.log.state = replace(state, hard_state=hard_state._replace(commit=index))
         return index
     if index <= hard_state.commit:
         detail = f"entry {index} has term {recovered.get_term_at(index)}, but the store applied it with term {term}"
         raise build_damaged_log_error(recovered.log.active_path, 0, detail)
-    new_hard_state = hard_state if hard_state.term >= term else HardState(term, 0, 0)
+
+    # The store is ahead of the log. A vote from an older term does not carry over to the store's term.
+    new_hard_state = hard_state if hard_state.term >= term else HardState(term=term, vote=0, commit=0)
     recovered.log.reset(replace(state, hard_state=new_hard_state._replace(commit=index), base=LogPosition(index, term)))
     recovered.entries.clear()
     return index
 
 
 def build_damaged_log_error(path: Path, offset: int, detail: str) -> QuiesceError:
-    """Return an error that names the damaged place."""
+    """Return a DamagedLog error for a file and byte offset."""
     return reasons.damaged_log(file=path, byte=offset, detail=detail)
 
 
@@ -294,12 +317,13 @@ _EMPTY_STATE = LogState(_EMPTY_HARD_STATE, LogPosition(0, 0), ())
 
 @dataclass(slots=True)
 class _LogReplay:
-    """The result of the records that were read so far."""
+    """Rebuilds the log's state and entries by replaying its records, oldest first."""
 
-    # The position of the store. None: no damage may be skipped.
+    # The store's log position, or None if no damage may be skipped.
     applied: LogPosition | None
-    # The last damage that was skipped, and whether the last entries of the log may be in it.
+    # The most recent damage that was skipped.
     damage: QuiesceError | None = None
+    # Whether the damaged records may have contained the last entries of the log.
     is_end_unknown: bool = False
     state: LogState = _EMPTY_STATE
     # The hard state of the last record. It is not kept in `state`: a log has a million records, and replacing `state`
@@ -310,7 +334,7 @@ class _LogReplay:
     sequence: int = 0
     salt: int = 0
     segment_last_index: int = 0
-    # The lowest index of an entry in the last segment. Entries of older segments from this index on were replaced.
+    # The lowest index written by the current segment. It replaces entries at or after that index in older segments.
     replaced_from: int | None = None
 
     def replay_file(self, path: Path, data: bytes, *, is_last: bool) -> int:
@@ -324,14 +348,16 @@ class _LogReplay:
             damage = build_damaged_log_error(path, corruption.offset, corruption.detail)
             return self._replay_damaged_file(path, data, damage, is_last=is_last)
         header = segment.header
-        if self.segment_number and (header.number, header.first_sequence) != (self.segment_number + 1, self.sequence):
-            detail = f"segment {self.segment_number + 1} from record {self.sequence} on was expected"
+        follows_previous = header.number == self.segment_number + 1 and header.first_sequence == self.sequence
+        if self.segment_number and not follows_previous:
+            detail = f"expected segment {self.segment_number + 1}, starting at record {self.sequence}"
             self._skip_damage(self.damage or build_damaged_log_error(path, 0, detail))
         self._replay_records(path, segment)
         return segment.length
 
     def _replay_damaged_file(self, path: Path, data: bytes, damage: QuiesceError, *, is_last: bool) -> int:
-        if not path.stem.isdigit():
+        """Replay the intact records of a damaged segment and return its usable length, or else raise `damage`."""
+        if not path.stem.isdecimal():
             raise damage
         try:
             runs = salvage_segment(data, int(path.stem), is_last=is_last)
@@ -380,9 +406,13 @@ class _LogReplay:
             self.hard_state, entries = decode_append(record.payload)
             self._append_entries(entries)
         else:
-            raise ValueError(f"a record of type {record.type} is not known")
+            raise ValueError(f"unknown record type {record.type}")
 
     def _append_entries(self, entries: list[StoredEntry]) -> None:
+        """Replay an APPEND record. As in Raft, its entries replace all existing entries from their first index onward.
+
+        Raises ValueError if the entries are not consecutive, or would leave a gap in the log.
+        """
         if not entries:
             return
         first_index = entries[0].index
@@ -390,6 +420,7 @@ class _LogReplay:
         for expected_index, entry in enumerate(entries, first_index):
             if entry.index != expected_index:
                 raise ValueError(f"entry {entry.index} does not follow entry {expected_index - 1}")
+
         self.segment_last_index = last_index
         self.is_end_unknown = False
         self.replaced_from = min(first_index, self.replaced_from or first_index)
@@ -398,9 +429,9 @@ class _LogReplay:
             if first_index > log_end_index + 1:
                 raise ValueError(f"entry {first_index} does not follow entry {log_end_index}")
             if first_index <= log_end_index:
-                # If older segments were removed, the remaining entries may start at any index before the base that a
-                # later record sets. They may also be replaced from any such index. `validate_final_state` checks that
-                # no entry after the base is missing.
+                # `first_index` may precede the first replayed entry if older segments were deleted, hence the `max`.
+                # That is fine for entries that a later record marks as compacted. `validate_final_state` checks that
+                # no other entry is missing.
                 del self.entries[max(0, first_index - self.entries[0].index) :]
         self.entries += entries
 
@@ -409,13 +440,25 @@ class _LogReplay:
             del self.entries[: base_index - self.entries[0].index + 1]
 
     def validate_final_state(self, path: Path, offset: int) -> LogState:
+        """Check that the replayed log is usable, and return its state.
+
+        If committed entries were lost, the base (the position before the first entry) is moved past them, as if they
+        had been compacted. `path` and `offset` locate the end of the log, for error messages.
+
+        Raises:
+            DamagedLog: uncommitted entries may have been lost, or the commit index lies outside the log.
+        """
         state = replace(self.state, hard_state=self.hard_state, last_index=0)
         if self.damage is not None and self.is_end_unknown:
-            # No entry follows the damage. It is harmless only if the store has applied the whole log.
+            # No entry follows the damage, so it is harmless only if the store has applied the whole log.
             applied = self.applied
-            if applied is None or not 0 < applied.index == self.state.last_index or applied.term > self.hard_state.term:
+            if applied is None:
+                raise self.damage
+            has_applied_whole_log = applied.index > 0 and applied.index == self.state.last_index
+            if not has_applied_whole_log or applied.term > self.hard_state.term:
                 raise self.damage
             return replace(state, base=applied, hard_state=self.hard_state._replace(commit=applied.index))
+
         self._drop_entries_through(state.base.index)
         if self.entries and self.entries[0].index != state.base.index + 1:
             detail = f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"
@@ -425,10 +468,11 @@ class _LogReplay:
             hard_state = self.hard_state._replace(commit=max(self.hard_state.commit, base.index))
             state = replace(state, base=base, hard_state=hard_state)
             self._drop_entries_through(base.index)
+
         last_index = self.entries[-1].index if self.entries else state.base.index
         if not state.base.index <= state.hard_state.commit <= last_index:
             raise build_damaged_log_error(
-                path, offset, f"index {state.hard_state.commit} is committed and the log ends at {last_index}"
+                path, offset, f"index {state.hard_state.commit} is committed, but the log ends at {last_index}"
             )
         return state
 
@@ -438,7 +482,7 @@ class _LogReplay:
             return None
         first = self.entries[0]
         commit = self.hard_state.commit
-        # After an interrupted state transfer, the log may contradict the store. Each of these facts excludes that.
+        # After an interrupted state transfer, the log may conflict with the store. Either condition rules that out.
         continues_store = commit >= self.applied.index or first.term == self.applied.term
         if first.index == self.applied.index + 1 and continues_store:
             return self.applied
@@ -446,7 +490,7 @@ class _LogReplay:
 
 
 def _check_segment_start(path: Path, segment: ParsedSegment) -> None:
-    if int(path.stem) != segment.header.number:
-        raise SegmentCorruption(0, f"the file holds segment {segment.header.number}")
+    if not path.stem.isdecimal() or int(path.stem) != segment.header.number:
+        raise SegmentCorruption(0, f"the file holds segment {segment.header.number}, which does not match its name")
     if not segment.records or segment.records[0].type != STATE_RECORD:
-        raise SegmentCorruption(segment.length, "the segment does not start with the state of the log")
+        raise SegmentCorruption(segment.length, "the segment does not start with a state record")

@@ -1,4 +1,4 @@
-"""Measures the blocking operations of a thread, so that other threads can see whether they are slow or hang."""
+"""Times the blocking operations of the Raft and applier threads, so that the event loop can detect slow or hung I/O."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _MAX_SAMPLES = 256
 
 
 class MovingAverage:
-    """The mean of the samples in the five seconds up to the latest one. One thread adds, and any thread reads."""
+    """The mean over the five seconds that end at the latest sample. One thread adds samples; any thread may read."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float]] = deque(maxlen=_MAX_SAMPLES)
@@ -31,7 +31,7 @@ class MovingAverage:
 
     def compute_mean(self) -> float:
         """Return the mean, or 0 if there was no sample yet."""
-        # The copy is atomic.
+        # Copying is atomic, whereas iterating would race with `add_sample`.
         samples = self._samples.copy()
         if not samples:
             return 0.0
@@ -41,7 +41,7 @@ class MovingAverage:
 
 
 class OperationTimer:
-    """The durations of one kind of operation. One thread measures, and any thread reads."""
+    """Records the durations of one kind of operation. One thread measures; any thread may read."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
@@ -49,12 +49,12 @@ class OperationTimer:
         self._ended_at_s = monotonic()
         self._buckets = [0] * (len(BUCKETS_S) + 1)
         self._total_s = 0.0
-        # In seconds. A large operation counts with its time for one mebibyte, so that bulk loads do not look slow.
+        # In seconds. Operations over 1 MiB are scaled to their time per MiB, so that bulk loads do not look slow.
         self.latency = MovingAverage()
 
     @contextlib.contextmanager
     def measure(self, size_bytes: int = 0) -> Iterator[None]:
-        """Measure the block, which processes `size_bytes` bytes."""
+        """Time the `with` block, which processes `size_bytes` bytes."""
         started_at_s = self._monotonic()
         self._started_at_s = started_at_s
         try:
@@ -69,13 +69,13 @@ class OperationTimer:
 
     @property
     def pending_s(self) -> float:
-        """How long the current operation has been running. 0: none is running."""
+        """How long the current operation has been running, or 0 if there is none."""
         started_at_s = self._started_at_s
         return 0.0 if started_at_s is None else self._monotonic() - started_at_s
 
     @property
     def idle_s(self) -> float:
-        """How long ago the last operation ended. 0: one is running."""
+        """How long ago the last operation finished, or 0 if one is running."""
         return self._monotonic() - self._ended_at_s if self._started_at_s is None else 0.0
 
     def build_histogram(self, name: str, help_text: str) -> Metric:
@@ -86,7 +86,7 @@ class OperationTimer:
 
 
 def build_timing_metrics(fsync_timer: OperationTimer, apply_timer: OperationTimer) -> list[Metric]:
-    """Return the histograms of the log's writes and of the apply."""
+    """Return the latency histograms for log writes and for applying entries."""
     return [
         fsync_timer.build_histogram(
             "quiesce_raft_fsync_duration_seconds", "Time to write a record to the Raft log and fsync it."

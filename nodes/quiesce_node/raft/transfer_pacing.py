@@ -1,18 +1,21 @@
-"""Throttles writes by at most half so that a state transfer ends, or finds out why it does not end. Pure.
+"""Throttles client writes by up to half so that a state transfer can finish, or reports why it cannot.
 
-This is the auto-converge of QEMU's live migration. An unbounded log would instead fill the leader's memory and disk.
+Under heavy writes, the leader may compact its log past a checkpoint before the follower has received it. An unbounded
+log would fill the leader's memory and disk, so the leader throttles writes instead, like the auto-converge feature of
+QEMU's live migration. This module computes the limit on the event loop, and nodes/quiesce_node/serving/pacing.py
+enforces it.
 
-A round is the transfer of one checkpoint. It ends early if the log no longer reaches back to this checkpoint. The next
-round sends what is still missing, and the tables that the store has rewritten meanwhile. If these tables are nearly as
-much as the round has sent, the leader halves the write rate. So the next round lasts twice as long, for the same
-amount of writes. The leader never throttles further, because the application matters more than one replica. If half
-of the rate is still too much, the leader stops throttling, and reports how large the log would have to be.
+A *round* is the transfer of one checkpoint. It ends early if the log is compacted past that checkpoint. The next round
+sends whatever is still missing, plus the tables that the store has rewritten meanwhile. If those tables are nearly as
+large as the data that the round sent, the leader halves the write rate, which lets the next round last twice as long.
+It never throttles further, because the application matters more than one replica. If half the rate is still too high,
+the leader stops throttling, and reports how large the log would have to be.
 
-The application's demand may rise during a transfer. So the limit is lifted at regular intervals, to measure the
+The application's demand may rise during a transfer, so the limit is lifted at regular intervals to measure the
 unthrottled rate again.
 
-A faulty follower must not slow the cluster. So a follower earns the time in which writes are slowed: each byte that it
-receives adds to its credit. nodes/quiesce_node/serving/pacing.py delays the writes.
+A faulty follower must not slow down the cluster. So writes are only throttled while the follower has *credit*: time
+that it earns with each byte that it receives.
 """
 
 from __future__ import annotations
@@ -29,51 +32,53 @@ from quiesce.text import format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_node.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions
 
-# A round succeeds if the missing bytes shrink by more than this part of the bytes that it has sent.
+# A round makes progress if the missing bytes shrink by more than this fraction of the bytes sent.
 _MIN_GAIN = 0.25
-# A follower that receives less than this part of the rate uses up its credit.
+# A follower that receives less than this fraction of the checkpoint rate runs out of credit.
 _MIN_SPEED = 0.125
-# Throttling ends after the store was sent this many times, or after this many rounds in a row without progress.
+# Throttling stops once this many times the store's size has been sent.
 _MAX_SLOWED_STORES = 4
+# It also stops after this many consecutive rounds without progress.
 _MAX_STALLED_ROUNDS = 10
 # Writes are not throttled during the first seconds of each period.
 _SAMPLE_S = 2.0
 _SAMPLE_PERIOD_S = 10.0
-# A follower that has got this many stores with slowed writes, within the period, cannot keep up with the cluster.
+# A follower that needed this many throttled transfers within the period cannot keep up with the cluster.
 _MAX_SLOWED_DELIVERIES = 3
 _DELIVERY_PERIOD_S = 86_400.0
-# Fewer failed attempts in a row are no obstacle.
+# A transfer is reported as failing after this many consecutive failed attempts.
 _MAX_FAILURES = 3
 _log = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
 class _Transfer:
-    """The rounds and attempts of one follower, until it has caught up. Times are monotonic seconds."""
+    """One follower's state transfer, across all rounds until it catches up. Times are monotonic seconds."""
 
-    # The write limit has an effect until then.
+    # The write limit only applies until this time.
     credit_ends_at_s: float
     last_active_at_s: float = 0.0
-    # The current round: its checkpoint, its size, what the follower lacked at its start, and what was sent since.
+    # The current round: its checkpoint, start time and size, the bytes missing at its start, and the bytes sent since.
     checkpoint_id: str = ""
     round_started_at_s: float = 0.0
     store_bytes: int = 0
     missing_bytes: int = 0
     sent_bytes: int = 0
-    # The least that was missing after a slowed round, and the number of rounds since then.
+    # The fewest bytes that were missing after any throttled round, and the number of rounds since that one.
     min_missing_bytes: float = math.inf
     stalled_rounds: int = 0
-    # Whether the previous round has succeeded.
+    # Whether the previous round made progress (see _MIN_GAIN).
     has_gained: bool = True
-    # Bytes of writes per second, and the bytes that were sent since there is such a limit.
+    # The limit for client writes, in bytes per second.
     write_limit: float = math.inf
+    # The checkpoint bytes sent while there was a write limit.
     slowed_bytes: int = 0
     # The failed attempts since the last data was sent.
     failures: int = 0
     last_error: str = ""
-    # After the installation: the follower has caught up when it has this entry.
+    # Set after the installation. The follower has caught up once it acknowledges this index.
     catch_up_index: float = math.inf
-    # Not empty: why this transfer no longer slows writes.
+    # Why the leader gave up throttling for this transfer. Empty if it has not.
     fault: str = ""
 
     def get_effective_limit(self, now_s: float) -> float:
@@ -108,7 +113,7 @@ class _WriteRateSampler:
 
 
 class StateTransferPacer:
-    """Follows the state transfers of a leader. Used on the event loop.
+    """Tracks a leader's state transfers, and computes the write limit that they need. Used on the event loop.
 
     Args:
         get_match_index: returns the last entry that a follower has acknowledged.
@@ -118,10 +123,10 @@ class StateTransferPacer:
         self._options = options
         self._get_match_index = get_match_index
         self._min_speed = min(options.checkpoint_rate or math.inf, DEFAULT_CHECKPOINT_RATE) * _MIN_SPEED
-        # The largest credit, and the largest debt.
+        # Caps both a follower's credit and its debt.
         self._max_credit_s = options.checkpoint_stall_s
         self._transfers: dict[int, _Transfer] = {}
-        # When each follower has got its latest stores with slowed writes.
+        # The completion times of each follower's most recent throttled transfers.
         self._slowed_deliveries: dict[int, list[float]] = {}
         self._sampler = _WriteRateSampler()
 
@@ -133,7 +138,7 @@ class StateTransferPacer:
             self._sampler.record_write(size_bytes, self._options.monotonic())
 
     def begin_attempt(self, peer: int, checkpoint_id: str, *, store_bytes: int, missing_bytes: int) -> None:
-        """Record that a follower has accepted the offer of a checkpoint, and lacks `missing_bytes` of it."""
+        """Record that a follower accepted a checkpoint offer, and still needs `missing_bytes` of it."""
         self._forget_ended_transfers()
         transfer, now_s = self._touch_transfer(peer)
         transfer.store_bytes = store_bytes
@@ -147,10 +152,14 @@ class StateTransferPacer:
             transfer.sent_bytes = 0
         deliveries = sum(now_s - at_s < _DELIVERY_PERIOD_S for at_s in self._slowed_deliveries.get(peer, ()))
         if transfer.write_limit < math.inf and deliveries >= _MAX_SLOWED_DELIVERIES:
-            _give_up(peer, transfer, f"it has got the store {deliveries} times with slowed writes, and needs it again")
+            _give_up(
+                peer,
+                transfer,
+                f"the node already received the store {deliveries} times with writes throttled, and needs it again",
+            )
 
     def record_sent(self, peer: int, size_bytes: int) -> None:
-        """Record that a chunk was sent."""
+        """Record that a chunk was sent, which adds to the follower's credit."""
         transfer, now_s = self._touch_transfer(peer)
         ends_at_s = max(transfer.credit_ends_at_s, now_s - self._max_credit_s) + size_bytes / self._min_speed
         transfer.credit_ends_at_s = min(ends_at_s, now_s + self._max_credit_s)
@@ -160,10 +169,10 @@ class StateTransferPacer:
         if transfer.write_limit < math.inf:
             transfer.slowed_bytes += size_bytes
         if transfer.sent_bytes > 2 * transfer.store_bytes:
-            _give_up(peer, transfer, "it loses files that it has received")
+            _give_up(peer, transfer, "the node keeps losing files that it has received")
 
     def begin_installation(self, peer: int) -> None:
-        """Record that a follower has got all files. `end_installation` must follow."""
+        """Record that a follower has received all files. `end_installation` must follow."""
         transfer, now_s = self._touch_transfer(peer)
         transfer.credit_ends_at_s = now_s + self._options.checkpoint_install_s
         if transfer.get_effective_limit(now_s) < math.inf:
@@ -171,22 +180,23 @@ class StateTransferPacer:
             self._slowed_deliveries[peer] = [*earlier, now_s][-_MAX_SLOWED_DELIVERIES:]
 
     def end_installation(self, peer: int) -> None:
-        """Record that the leader no longer waits for the installation, whatever the result is."""
+        """Record that the leader has stopped waiting for the installation, whether or not it succeeded."""
         transfer, now_s = self._touch_transfer(peer)
         transfer.credit_ends_at_s = min(transfer.credit_ends_at_s, now_s + self._max_credit_s)
 
     def record_installed(self, peer: int, last_index: int) -> None:
-        """Record a successful installation. The transfer ends when the follower has the log up to `last_index`."""
+        """Record a successful installation. The transfer is complete once the follower acknowledges `last_index`."""
         transfer, _ = self._touch_transfer(peer)
         transfer.catch_up_index = last_index
         transfer.failures = 0
 
     def record_failure(self, peer: int, error: Exception) -> None:
-        """Record that an attempt has failed."""
+        """Record a failed attempt."""
         transfer, _ = self._touch_transfer(peer)
-        transfer.failures, transfer.last_error = transfer.failures + 1, str(error).rstrip(".")
+        transfer.failures += 1
+        transfer.last_error = str(error).rstrip(".")
         if is_error(error, reasons.disk_full):
-            # Fewer writes do not help. The next attempt has a new checkpoint, but that is no failed round.
+            # Throttling would not help. The next attempt uses a new checkpoint, which must not count as a failed round.
             transfer.checkpoint_id = ""
             transfer.write_limit = math.inf
 
@@ -198,7 +208,7 @@ class StateTransferPacer:
     # --- results
 
     def get_write_limit(self) -> float:
-        """Return the bytes of writes that the leader accepts in a second. Infinity: no transfer needs a limit."""
+        """Return the limit for client writes in bytes per second, or infinity if no transfer needs one."""
         if not self._transfers:
             return math.inf
         self._forget_ended_transfers()
@@ -211,17 +221,22 @@ class StateTransferPacer:
         """Return the running transfers."""
         self._forget_ended_transfers()
         now_s = self._options.monotonic()
-        return [
-            StateTransferStatus(
-                node_id=peer,
-                write_limit=0 if math.isinf(limit := self._compute_limit(transfer, now_s)) else math.ceil(limit),
-                obstacle=self._describe_obstacle(transfer, now_s),
-            )
-            for peer, transfer in self._transfers.items()
-            # An attempt may wait for its timeout.
-            if now_s < transfer.credit_ends_at_s
-            or (transfer.catch_up_index == math.inf and now_s - transfer.last_active_at_s < 2 * self._max_credit_s)
-        ]
+        statuses = []
+        for peer, transfer in self._transfers.items():
+            has_credit = now_s < transfer.credit_ends_at_s
+            is_installed = transfer.catch_up_index < math.inf
+            # An attempt shows no activity while it waits for its timeout.
+            was_recently_active = now_s - transfer.last_active_at_s < 2 * self._max_credit_s
+            if has_credit or (was_recently_active and not is_installed):
+                limit = self._compute_limit(transfer, now_s)
+                statuses.append(
+                    StateTransferStatus(
+                        node_id=peer,
+                        write_limit=0 if math.isinf(limit) else math.ceil(limit),
+                        obstacle=self._describe_obstacle(transfer, now_s),
+                    )
+                )
+        return statuses
 
     def _compute_limit(self, transfer: _Transfer, now_s: float) -> float:
         return max(transfer.get_effective_limit(now_s), self._sampler.rate / 2)
@@ -230,11 +245,16 @@ class StateTransferPacer:
         if transfer.failures >= _MAX_FAILURES:
             return f"each attempt fails: {transfer.last_error}"
         if not transfer.fault and not transfer.has_gained and now_s >= transfer.credit_ends_at_s:
-            return f"it receives less than {format_size(self._min_speed)} per second, and the writes are faster"
+            return (
+                f"the node receives less than {format_size(self._min_speed)} per second and cannot keep up with writes"
+            )
         return transfer.fault
 
     def _end_round(self, peer: int, transfer: _Transfer, missing_bytes: int, now_s: float) -> None:
-        """Set the write limit for the next round, at whose start `missing_bytes` are missing."""
+        """Evaluate the round that just ended, and start throttling writes if it made too little progress.
+
+        `missing_bytes` is how much of the new checkpoint the follower still needs.
+        """
         transfer.has_gained = transfer.missing_bytes - missing_bytes > transfer.sent_bytes * _MIN_GAIN
         if transfer.fault or now_s >= transfer.credit_ends_at_s:
             return
@@ -242,20 +262,20 @@ class StateTransferPacer:
             self._check_slowed_progress(peer, transfer, missing_bytes)
         elif not transfer.has_gained:
             round_s = max(now_s - transfer.round_started_at_s, self._options.tick_ms / 1000)
-            # The log has grown by this much in the round, unless the round has ended for another reason.
+            # The log grew by `checkpoint_hold_bytes` during the round, unless the round ended for another reason.
             write_rate = self._options.checkpoint_hold_bytes / round_s
-            # If another transfer has slowed this round, the rate must not be halved a second time.
+            # If another transfer was already throttling writes, the rate must not be halved a second time.
             shared_limit = min(other.get_effective_limit(now_s) for other in self._transfers.values())
             transfer.write_limit = write_rate / 2 if math.isinf(shared_limit) else shared_limit
             _log.warning(
-                "writes are slowed until a state transfer ends: raise checkpoint_rate or log_retention",
+                "writes are slowed until a state transfer finishes; increase checkpoint_rate or log_retention",
                 to=peer,
                 bytes_per_s=round(transfer.write_limit),
                 missing=missing_bytes,
             )
 
     def _check_slowed_progress(self, peer: int, transfer: _Transfer, missing_bytes: int) -> None:
-        """Stop throttling for a transfer that does not approach its end although the writes are slowed."""
+        """Stop throttling if the transfer is not converging even with throttled writes."""
         if missing_bytes < transfer.min_missing_bytes:
             transfer.min_missing_bytes = missing_bytes
             transfer.stalled_rounds = 0
@@ -266,13 +286,15 @@ class StateTransferPacer:
             # With a log that is this many times larger, a single round would send the whole store.
             factor = transfer.store_bytes // max(transfer.sent_bytes, self._options.checkpoint_chunk_bytes) + 1
             needed_size = format_size(max(factor, 2) * self._options.hold_bytes)
-            fault = "the writes outpace it even at half of their rate"
-            _give_up(peer, transfer, f"{fault}, so it needs fewer writes, or a `log_retention` of up to {needed_size}")
+            fault = "the writes outpace the transfer even at half their rate"
+            _give_up(peer, transfer, f"{fault}, so it needs fewer writes or a `log_retention` of up to {needed_size}")
 
     def _touch_transfer(self, peer: int) -> tuple[_Transfer, float]:
-        """Mark the transfer of a follower as active, or begin one. Return it, and the time."""
+        """Mark a follower's transfer as active, creating it if necessary. Return the transfer and the current time."""
         now_s = self._options.monotonic()
-        transfer = self._transfers.get(peer) or self._transfers.setdefault(peer, _Transfer(now_s + self._max_credit_s))
+        if peer not in self._transfers:
+            self._transfers[peer] = _Transfer(credit_ends_at_s=now_s + self._max_credit_s)
+        transfer = self._transfers[peer]
         transfer.last_active_at_s = now_s
         return transfer, now_s
 
@@ -288,7 +310,7 @@ class StateTransferPacer:
 
 
 def _give_up(peer: int, transfer: _Transfer, fault: str) -> None:
-    """End the write limit of a transfer for good. Its rounds continue."""
+    """Permanently stop throttling writes for a transfer. The transfer itself continues."""
     if not transfer.fault:
         transfer.fault = fault
-        _log.warning("a state transfer may never end: see docs/guide/membership.md", to=peer, cause=fault)
+        _log.warning("a state transfer may never finish: see docs/guide/membership.md", to=peer, cause=fault)

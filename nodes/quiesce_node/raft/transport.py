@@ -1,7 +1,7 @@
-"""Calls between nodes through their internal ports: docs/formats/internal-port.md describes the protocol.
+"""The framed protocol between the nodes' internal ports (docs/formats/internal-port.md). Runs on the event loop.
 
-A connection carries one call: requests in one direction, and one answer. `open_peer_call` makes a call, `PeerServer`
-answers the calls of other nodes. With TLS, both ends prove their identity.
+Each connection carries one call: a hello message that identifies the caller, a stream of requests, and one response.
+`open_peer_call` is the client side, and `PeerServer` is the server side. With TLS, both sides authenticate.
 """
 
 from __future__ import annotations
@@ -48,22 +48,22 @@ from quiesce_core.server.tls import (
 )
 
 _log = structlog.get_logger(__name__)
-# Every connection begins with this. The last byte is the version of the protocol.
+# The first bytes on every connection. The last byte is the protocol version.
 MAGIC = b"quiesce\x02"
 # The common name of a certificate that `quiesce certs issue` creates for a node.
 _NODE_NAME = re.compile(r"node-(\d{1,19})")
-# The size of the payload, and the kind of the frame.
+# The frame header: payload size and frame kind.
 _HEADER = struct.Struct(">IB")
 _READ_BYTES = 256 << 10
 _LARGE_FRAME_BYTES = MEBIBYTE + (64 << 10)
 _CONNECT_TIMEOUT_S = 5.0
 _STARTING = "the node is still starting"
 _ACCEPT_RETRY_S = 0.1
-# After its answer, a server reads what still arrives. If it closed the connection at once, the caller could lose the
-# answer.
+# After responding, the server keeps reading for up to this long. If it closed the connection immediately, the caller
+# could lose the response.
 _LINGER_S = 1.0
-# A node that refuses the certificate of its caller, or gets no TLS, closes the connection without a reason.
-_CLOSED_DETAIL = "the connection was closed. If this happens all the time, compare the `certificates` of both nodes"
+# A node closes the connection without explanation if it rejects the caller's certificate, or the caller omits TLS.
+_CLOSED_DETAIL = "the connection was closed. If this keeps happening, compare the `certificates` of both nodes"
 M = TypeVar("M", bound=Message)
 
 
@@ -73,18 +73,18 @@ class FrameKind(IntEnum):
     REQUEST = 1
     RESPONSE = 2
     FAILURE = 3
-    # An empty frame from the server: it is alive, and has no answer yet.
+    # An empty frame, which shows that the server is alive but has no response yet.
     KEEPALIVE = 4
 
 
 def encode_frame(kind: FrameKind, message: Message | None = None) -> bytes:
-    """Return the bytes of a frame."""
+    """Encode a frame: its header, followed by the message if there is one."""
     payload = b"" if message is None else message.SerializeToString()
     return _HEADER.pack(len(payload), kind) + payload
 
 
 class FrameReader:
-    """Splits what arrives through a connection into frames."""
+    """Splits an incoming byte stream into frames."""
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
@@ -93,28 +93,31 @@ class FrameReader:
     async def read_frame(
         self, max_bytes: int = MESSAGE_BYTES, large_frame_slots: asyncio.Semaphore | None = None
     ) -> tuple[int, bytes]:
-        """Return the kind and the payload of the next frame. A large frame needs one of `large_frame_slots`.
+        """Return the kind and the payload of the next frame.
+
+        `large_frame_slots` bounds memory use, by limiting how many connections can buffer a large frame at a time.
 
         Raises:
-            EOFError, OSError: the connection has ended.
-            TimeoutError: the frame has begun, but did not arrive completely in time.
-            InvalidRequest: the frame has more than `max_bytes`.
+            EOFError, OSError: the connection was closed.
+            TimeoutError: the header arrived, but the payload did not follow in time.
+            InvalidRequest: the payload is larger than `max_bytes`.
         """
         if not self._buffer:
-            # Nearly always, the whole frame arrives at once.
+            # Fast path: the whole frame nearly always arrives in a single read.
             self._buffer += await self._stream.read(_READ_BYTES)
         if len(self._buffer) < _HEADER.size:
             await self._fill_buffer(_HEADER.size)
         size, kind = _HEADER.unpack_from(self._buffer)
         if size > max_bytes:
-            raise InvalidRequest(detail=f"a message between nodes has {size} bytes; the limit is {max_bytes}")
+            raise InvalidRequest(
+                detail=f"a message between nodes is too large ({size} bytes); the limit is {max_bytes}"
+            )
+
         end = _HEADER.size + size
         if len(self._buffer) < end:
-            async with (
-                large_frame_slots if large_frame_slots is not None and size > _LARGE_FRAME_BYTES else nullcontext()
-            ):
-                async with asyncio.timeout(PEER_FRAME_S):
-                    await self._fill_buffer(end)
+            slots = large_frame_slots if size > _LARGE_FRAME_BYTES else None
+            async with nullcontext() if slots is None else slots, asyncio.timeout(PEER_FRAME_S):
+                await self._fill_buffer(end)
         payload = bytes(self._buffer[_HEADER.size : end])
         del self._buffer[:end]
         return kind, payload
@@ -134,16 +137,16 @@ class FrameReader:
 async def open_peer_call(
     peer_id: int, address: str, method: PeerHello.Method.ValueType, caller: PeerHello
 ) -> AsyncIterator[PeerCall]:
-    """Open a connection for one call, and close it at the end.
+    """Connect to a peer, send the hello message, and yield the call. The connection is closed on exit.
 
     Args:
-        peer_id: the id of the other node. If another one answers, the call fails with WrongNode.
-        address: host and internal port of the other node.
-        method: what is called.
-        caller: who calls. Its `method` and `to_node_id` are not used.
+        peer_id: the expected node id. If a different node is listening, the call fails with WrongNode.
+        address: the peer's host and internal port.
+        method: selects the handler on the peer.
+        caller: identifies this node. Its `method` and `to_node_id` fields are ignored.
 
     Raises:
-        Unavailable: there is no connection.
+        Unavailable: the connection could not be established.
     """
     host, port = split_address(address)
     context = create_internal_client_context()
@@ -154,10 +157,11 @@ async def open_peer_call(
             )
     except TimeoutError:
         raise Unavailable(
-            addresses=address, seconds=f"{_CONNECT_TIMEOUT_S:g}", detail="there is no connection"
+            addresses=address, seconds=f"{_CONNECT_TIMEOUT_S:g}", detail="the connection attempt timed out"
         ) from None
     except OSError as error:
         raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from None
+
     hello = PeerHello()
     hello.CopyFrom(caller)
     hello.method = method
@@ -182,12 +186,12 @@ async def call_peer(
     *,
     timeout_s: float,
 ) -> M:
-    """Make a call with one request, and return its answer.
+    """Send a single request to a peer, and return the response.
 
     Raises:
-        Unavailable: there is no connection, or it was lost.
-        DeadlineExceeded: there was no answer in time.
-        QuiesceError: any error of the other node.
+        Unavailable: the connection could not be established, or was lost.
+        DeadlineExceeded: the peer did not respond in time.
+        QuiesceError: any error that the peer returned.
     """
     async with open_peer_call(peer_id, address, method, caller) as call:
         await call.send(request, timeout_s=timeout_s)
@@ -195,7 +199,7 @@ async def call_peer(
 
 
 class PeerCall:
-    """A call to another node. `ended` is done as soon as the call has its answer, or has failed."""
+    """An outgoing call. The `ended` task completes with either the encoded response or the error."""
 
     def __init__(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._address = address
@@ -204,32 +208,33 @@ class PeerCall:
         self.ended = asyncio.create_task(self._read_response())
 
     async def send(self, request: Message, *, timeout_s: float) -> None:
-        """Send a request. Waits while the other node reads more slowly than this one writes.
+        """Send a request, waiting if the peer is not reading fast enough.
 
         Raises:
-            QuiesceError: the call has failed, or the other node has read nothing for `timeout_s`.
+            QuiesceError: the call failed, or the send buffer did not drain within `timeout_s`.
         """
         if self._writer.is_closing():
-            # uvloop refuses to write then, with a RuntimeError. The reason arrives soon.
+            # uvloop would raise RuntimeError on a write. Wait for the actual error, which arrives soon.
             await asyncio.wait([self.ended])
         if self.ended.done():
             raise self._get_failure()
+
         self._writer.write(encode_frame(FrameKind.REQUEST, request))
         if not self._writer.transport.get_write_buffer_size():
-            # The kernel has taken all of it, as nearly always. A timeout would cost a tenth of the whole message.
+            # The kernel nearly always accepts the whole frame. Skip the timeout, which adds 10% to a message's cost.
             return
         try:
             async with asyncio.timeout(timeout_s):
                 await self._writer.drain()
         except TimeoutError:
-            raise self._build_unavailable_error("it reads nothing", timeout_s) from None
+            raise self._build_unavailable_error("the node stopped reading from the connection", timeout_s) from None
         except OSError:
-            # The reason may have arrived before the connection was closed.
+            # The peer may have sent an error before it closed the connection.
             await asyncio.wait([self.ended])
             raise self._get_failure() from None
 
     async def receive_response(self, response_type: type[M], *, timeout_s: float) -> M:
-        """Return the answer. Raises the error of the other node, Unavailable or DeadlineExceeded."""
+        """Wait for the response. Raises the peer's error, Unavailable or DeadlineExceeded."""
         await asyncio.wait([self.ended], timeout=timeout_s)
         if not self.ended.done():
             raise DeadlineExceeded(operation=f"The call to {self._address}", seconds=f"{timeout_s:g}")
@@ -240,16 +245,15 @@ class PeerCall:
 
     def _get_failure(self) -> QuiesceError:
         response = self.ended.result()
-        return (
-            response
-            if isinstance(response, QuiesceError)
-            else self._build_unavailable_error("it ended the call early", 0)
-        )
+        if isinstance(response, QuiesceError):
+            return response
+        return self._build_unavailable_error("the node ended the call early", 0)
 
     async def _read_response(self) -> bytes | QuiesceError:
+        """Read frames until the call ends, skipping keepalives. Errors are returned instead of raised."""
         try:
             while True:
-                # The other node sends something all the time, unless it hangs or is cut off.
+                # The peer sends regular keepalives, so silence means that it is hung or unreachable.
                 async with asyncio.timeout(PEER_SILENCE_S):
                     kind, payload = await self._frames.read_frame()
                 if kind == FrameKind.RESPONSE:
@@ -258,46 +262,49 @@ class PeerCall:
                     failure = Failure.FromString(payload)
                     return reasons.build_error_from_reason(failure.reason, dict(failure.fields))
         except TimeoutError:
-            return self._build_unavailable_error("it hangs, or the network lost it", PEER_SILENCE_S)
+            return self._build_unavailable_error("the node is hung or unreachable", PEER_SILENCE_S)
         except ssl.SSLError as error:
             return self._build_unavailable_error(_describe_connection_error(error), 0)
         except (EOFError, OSError):
-            # Often the reason of a refused handshake is lost.
+            # The reason for a rejected TLS handshake is often lost, so check this node's certificate for a cause.
             reason = diagnose_own_certificate()
             return self._build_unavailable_error(
                 f"the connection was closed: {reason}" if reason else _CLOSED_DETAIL, 0
             )
         except (InvalidRequest, DecodeError):
-            return self._build_unavailable_error("what answers there is no node of this version", 0)
+            return self._build_unavailable_error("the server is not a Quiesce node of this version", 0)
 
     def _build_unavailable_error(self, detail: str, seconds: float) -> Unavailable:
         return Unavailable(addresses=self._address, seconds=f"{seconds:g}", detail=detail)
 
 
 def _describe_connection_error(error: OSError) -> str:
+    """Explain a connection or TLS error, for the detail of an Unavailable error."""
     if isinstance(error, ssl.SSLError) and read_certificate_expiry().has_expired_authority(clock_ms()):
-        # OpenSSL says "certificate has expired" for every link of the chain.
-        return "the certificate authority of this node has expired. Replace it: `quiesce certs rotate`"
+        # OpenSSL reports "certificate has expired" no matter which certificate in the chain expired.
+        return "this node's certificate authority has expired. Replace it with `quiesce certs rotate`"
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is refused: {error.verify_message}"
+        return f"the peer's certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         reason = str(error.reason or error)
         if "CERTIFICATE_EXPIRED" in reason:
-            return "it refuses the certificate of this node, which has expired"
+            return "the peer rejected this node's certificate, which has expired"
         if "UNKNOWN_CA" in reason:
-            return "it refuses the certificate of this node, which is from another authority"
-        return f"TLS failed: {reason}. Both nodes need `certificates` of the same authority"
+            return "the peer rejected this node's certificate, which is from another authority"
+        return f"TLS failed: {reason}. Both nodes need `certificates` from the same authority"
     if isinstance(error, socket.gaierror):
-        # The resolver has error numbers of its own.
-        return f"its name cannot be resolved: {error.strerror}"
-    return os.strerror(error.errno) if error.errno else str(error) or _CLOSED_DETAIL
+        # Resolver error codes are not errno values, so `os.strerror` does not apply.
+        return f"the host name cannot be resolved: {error.strerror}"
+    if error.errno:
+        return os.strerror(error.errno)
+    return str(error) or _CLOSED_DETAIL
 
 
 def check_own_certificate(node_id: int) -> None:
-    """Check that this node does not use the certificate of another one. Raises WrongCertificate."""
+    """Check that this node is not using another node's certificate. Raises WrongCertificate."""
     own_certificate = get_process_certificate()
     if own_certificate is not None:
-        # Imported here, because the library takes time to load, and nodes without certificates start faster.
+        # Imported here because the library is slow to load, and nodes without certificates do not need it.
         from quiesce_core.server.certificates import read_certificate_info
 
         _check_certificate_name(read_certificate_info(own_certificate.directory / CERTIFICATE).name, node_id)
@@ -313,7 +320,7 @@ def _check_certificate_name(common_name: str, node_id: int) -> None:
 
 
 class IncomingCall:
-    """A call of another node, as its handler gets it."""
+    """The server side of a call from another node."""
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, large_frame_slots: asyncio.Semaphore
@@ -322,30 +329,30 @@ class IncomingCall:
         self._frames = FrameReader(reader)
         self._writer = writer
         self._large_frame_slots = large_frame_slots
-        # Who calls.
+        # The caller's identity. Set by `read_hello`.
         self.caller = PeerHello()
 
     async def read_hello(self) -> None:
         """Read the first message. Raises EOFError, TimeoutError, InvalidRequest or DecodeError."""
         if await self._reader.readexactly(len(MAGIC)) != MAGIC:
-            raise InvalidRequest(detail="the caller is no node of this version")
+            raise InvalidRequest(detail="the caller is not a Quiesce node of this version")
         _, payload = await self._frames.read_frame(PEER_HELLO_BYTES)
         self.caller = PeerHello.FromString(payload)
 
     def check_caller_certificate(self) -> None:
-        """Refuse a node with the certificate of another one. Certificates with other names belong to any node.
+        """Check that the caller's certificate matches its node id. A name other than `node-N` is valid for any node.
 
         Raises:
-            WrongCertificate: the certificate is that of another node.
-            Unavailable: it was issued for another purpose.
+            WrongCertificate: the certificate belongs to a different node.
+            Unavailable: the certificate was issued for another purpose.
         """
         certificate = self._writer.get_extra_info("peercert")
         if not certificate:
             # This node does not use TLS.
             return
         if ("DNS", tls.DNS_NAME) not in certificate.get("subjectAltName", ()):
-            # The authority of a company may issue certificates for many purposes.
-            raise self.build_refusal_error(f"the certificate of this node lacks the DNS name `{tls.DNS_NAME}`")
+            # A company CA may issue certificates for many purposes. The caller logs this error, hence "this node".
+            raise self.build_refusal_error(f"this node's certificate is missing the DNS name `{tls.DNS_NAME}`")
         names = {name: value for part in certificate.get("subject", ()) for name, value in part}
         _check_certificate_name(names.get("commonName", ""), self.caller.from_node_id)
 
@@ -371,7 +378,7 @@ class IncomingCall:
                 yield await self.read_request(request_type)
 
     def build_refusal_error(self, detail: str) -> Unavailable:
-        """Return the error for a call that this node does not answer now. It names the address that was called."""
+        """Return the error for a call that this node will not handle. It includes the address that was called."""
         return Unavailable(addresses=self._get_called_address(), seconds=0, detail=detail)
 
     def _get_called_address(self) -> str:
@@ -386,7 +393,7 @@ class IncomingCall:
             self._writer.write(data)
 
     def close(self) -> None:
-        """Close the connection at once."""
+        """Close the connection immediately."""
         self._writer.transport.abort()
 
     async def send_final_frame(self, response_frame: bytes) -> None:
@@ -402,17 +409,18 @@ PeerHandlers = Mapping["PeerHello.Method.ValueType", PeerHandler]
 
 
 class PeerServer:
-    """Answers the calls to the node `node_id` at `address`, a host with an internal port.
+    """Serves calls from other nodes at `address`, the host and internal port of node `node_id`.
 
-    Any caller may connect. Until its certificate and its first message are checked, it is a stranger. If strangers have
-    too many connections, the oldest one of the address with the most is closed. That never closes the call of a node.
+    Anyone may connect, and is unauthenticated until its certificate and hello message are checked. If there are too
+    many unauthenticated connections, the server picks the address that has the most, and closes its oldest one.
+    Authenticated connections are never closed for this reason.
     """
 
     def __init__(self, node_id: int, address: str) -> None:
         self._node_id = node_id
         self.address = address
         self.connections = AdmissionController(address).create_pool(
-            "internal_connections", PEER_CONNECTIONS, stranger_share=0.5
+            "internal_connections", PEER_CONNECTIONS, unauthenticated_share=0.5
         )
         self._handlers: PeerHandlers = {}
         self._refusal_detail = _STARTING
@@ -422,27 +430,28 @@ class PeerServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
-        """Accept calls, and refuse them until `set_handlers`.
+        """Start listening. All calls are rejected until `set_handlers` is called.
 
         Raises:
             AddressInUse: the address is in use, or does not belong to this machine.
         """
         context = create_internal_server_context()
-        listener = self._listener = open_listening_socket(self.address)
+        listener = open_listening_socket(self.address)
+        self._listener = listener
         listener.setblocking(False)
         if sys.platform == "linux":
-            # Accepted connections inherit this. If a caller no longer confirms what it gets, its connection ends.
+            # Accepted sockets inherit this option, which closes them if the caller stops acknowledging data.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(PEER_SILENCE_S * 1000))
         self._start_task(self._accept_connections(listener, context))
         self._start_task(self._send_keepalives())
 
-    def set_handlers(self, handlers: PeerHandlers, refusal_detail: str = "the node does not offer this call") -> None:
-        """Answer calls with these handlers from now on, and refuse all others with `refusal_detail`."""
+    def set_handlers(self, handlers: PeerHandlers, refusal_detail: str = "the node does not support this call") -> None:
+        """Replace the call handlers. Calls to any other method are rejected with `refusal_detail`."""
         self._handlers = handlers
         self._refusal_detail = refusal_detail
 
     async def stop(self) -> None:
-        """Cancel all calls, and close the port. `start` may follow."""
+        """Cancel all calls and close the port. The server can be started again."""
         self.set_handlers({}, _STARTING)
         tasks = list(self._tasks)
         for task in tasks:
@@ -458,12 +467,15 @@ class PeerServer:
         return task
 
     async def _accept_connections(self, listener: socket.socket, context: ssl.SSLContext | None) -> None:
-        """Count each connection before any work for it. A server of asyncio would report it after the TLS handshake."""
+        """Accept connections, and count each against the connection limit before doing any work for it.
+
+        An asyncio server cannot do this, because it only reports a connection after the TLS handshake.
+        """
         while True:
             try:
                 connection, peer = await asyncio.get_running_loop().sock_accept(listener)
             except OSError as error:
-                _log.warning("cannot accept a connection of a peer", error=str(error))
+                _log.warning("could not accept a peer connection", error=str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             try:
@@ -472,14 +484,20 @@ class PeerServer:
                 connection.close()
             else:
                 slot.evict = self._start_task(self._handle_connection(connection, context, slot)).cancel
-            # Under a flood, `sock_accept` never waits. The new task must begin, and an evicted one must end.
+            # During a flood, `sock_accept` never yields. Let the new task start, and let any evicted task exit.
             await asyncio.sleep(0)
 
     async def _handle_connection(self, connection: socket.socket, context: ssl.SSLContext | None, slot: Slot) -> None:
+        """Serve one call: authenticate the caller, run the handler, and send its response or error.
+
+        `slot` counts the connection as unauthenticated, so it can be evicted. After authentication, the slot is
+        exchanged for one that belongs to the calling node.
+        """
         call = None
         try:
             async with asyncio.timeout(PEER_HELLO_S):
-                call = IncomingCall(*await _open_streams(connection, context), self._large_frame_slots)
+                reader, writer = await _open_streams(connection, context)
+                call = IncomingCall(reader, writer, self._large_frame_slots)
                 await call.read_hello()
             self._calls.add(call)
             try:
@@ -491,7 +509,7 @@ class PeerServer:
                 response_frame = encode_frame(FrameKind.FAILURE, Failure(reason=error.reason, fields=error.fields))
             await call.send_final_frame(response_frame)
         except (EOFError, OSError, InvalidRequest, DecodeError) as error:
-            _log.debug("connection of a peer ended", peer=str(slot.principal), error=str(error))
+            _log.debug("peer connection closed", peer=str(slot.principal), error=str(error))
         finally:
             slot.release()
             if call is not None:
@@ -499,7 +517,7 @@ class PeerServer:
                 call.close()
 
     def _find_handler(self, call: IncomingCall) -> PeerHandler:
-        """Return the handler of a call. Raises WrongCertificate, WrongNode or Unavailable."""
+        """Authenticate a call, and return its handler. Raises WrongCertificate, WrongNode or Unavailable."""
         call.check_caller_certificate()
         call.check_receiver(self._node_id)
         handler = self._handlers.get(call.caller.method)
@@ -517,11 +535,11 @@ class PeerServer:
 async def _open_streams(
     connection: socket.socket, context: ssl.SSLContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return the streams of an accepted connection, after its TLS handshake. After a failure, it is closed."""
+    """Wrap an accepted socket in streams, completing any TLS handshake. On failure, the socket is closed."""
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
-    # Answers are small, and must not wait for each other.
+    # Disable Nagle's algorithm, because responses are small and must not be delayed.
     with suppress(OSError):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=context)

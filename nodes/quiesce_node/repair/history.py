@@ -1,4 +1,7 @@
-"""What a node remembers about its damage and its repairs. The files are described in docs/formats/node-directory.md."""
+"""A node's on-disk repair history and damage marker. docs/formats/node-directory.md describes both files.
+
+The history limits how often a node repairs itself. The marker keeps a damaged store from being opened after a restart.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,18 @@ from quiesce_core.base.durable_files import write_durably
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 from quiesce_node.data_directory import DataDirectory
 
-# A disk that destroys more stores than this in a day must be replaced. Each repair also loads the other nodes.
+# A disk that corrupts more stores than this per day must be replaced. Each repair also puts load on the other nodes.
 MAX_REPAIRS_PER_DAY = 3
 _MAX_LISTED_LOG_REPAIRS = 10
 _log = structlog.get_logger("repair")
 
 
 class Repair(msgspec.Struct, frozen=True):
-    """A finished repair. Every user may read its `cause`, so the text names no data."""
+    """A completed repair. Every user can read `cause`, so it must not reveal any data."""
 
     finished_ms: int
     cause: str
-    # The log index of the new store. 0: the Raft log or the identity was repaired.
+    # The log index of the new store, or 0 for a repair of the Raft log or the identity file.
     store_index: int = 0
 
 
@@ -32,10 +35,10 @@ class _RepairFile(msgspec.Struct, frozen=True):
 
 
 class RepairHistory:
-    """The latest repairs of a node. The constructor and `add` use the disk.
+    """A node's most recent repairs. The constructor and `add` do blocking disk I/O.
 
     Args:
-        is_enabled: the setting `self_repair`.
+        is_enabled: the value of the `self_repair` setting.
     """
 
     def __init__(self, data: DataDirectory, *, is_enabled: bool) -> None:
@@ -60,17 +63,18 @@ class RepairHistory:
         return sum(repair.store_index > 0 for repair in self.list_recent())
 
     def get_last_store_repair(self) -> Repair:
-        """Return the last repair that has replaced the store. If there was none, its numbers are 0."""
+        """Return the last repair that replaced the store, or an empty Repair if there was none."""
         return next((repair for repair in reversed(self._repairs) if repair.store_index), Repair(0, ""))
 
     def explain_refusal(self, node_id: int, voters: Collection[int]) -> str:
         """Return why a node must not repair its store, or an empty string. Waiting for other nodes would not help."""
         if not self._is_enabled:
             return "`self_repair` is off"
-        if 2 * len(set(voters) - {node_id}) <= len(voters):
-            return "the other voters are too few to form a majority"
+        other_voters = set(voters) - {node_id}
+        if 2 * len(other_voters) <= len(voters):
+            return "there are too few other voters to form a majority"
         if self.count_recent_stores() >= MAX_REPAIRS_PER_DAY:
-            return f"it has needed {MAX_REPAIRS_PER_DAY} repairs within 24 hours, so its disk is probably failing"
+            return f"the node needed {MAX_REPAIRS_PER_DAY} repairs within 24 hours, so its disk is probably failing"
         return ""
 
     def _read_repairs(self) -> list[Repair]:
@@ -79,26 +83,26 @@ class RepairHistory:
         except FileNotFoundError:
             return []
         except (OSError, MalformedObject, ValueError) as error:
-            _log.warning("the list of earlier repairs is lost", path=str(self._path), error=str(error))
+            _log.warning("could not read the repair history", path=str(self._path), error=str(error))
             return []
 
 
 class StoreDamage(msgspec.Struct, frozen=True):
-    """Why a store was set aside. Every user may read `cause`. `detail` is for the log, and may name files."""
+    """Why a store was set aside. Every user can read `cause`. `detail` is for the log, and may contain file names."""
 
     cause: str
     detail: str
 
 
 def mark_store_damaged(data: DataDirectory, damage: StoreDamage) -> None:
-    """Record durably that the store must not be opened again. An earlier record stays. Raises DiskFailed."""
+    """Write the marker that keeps the store from being opened again, unless it already exists. Raises DiskFailed."""
     if not data.damage_marker.exists():
-        _log.error("the store is set aside", cause=damage.cause, detail=damage.detail)
+        _log.error("the store was moved aside", cause=damage.cause, detail=damage.detail)
         write_durably(data.damage_marker, seal_json(damage))
 
 
 def read_store_damage(data: DataDirectory) -> StoreDamage | None:
-    """Return what `mark_store_damaged` has recorded, or None. The record is effective even if it is unreadable."""
+    """Return the contents of the damage marker, or None if there is none. An unreadable marker still takes effect."""
     try:
         return unseal_json_as(StoreDamage, data.damage_marker.read_bytes())
     except FileNotFoundError:

@@ -1,6 +1,7 @@
 """Compares the store of a serving node with the other replicas, and decides when it must be repaired.
 
-Each node sends its report to all others, and judges only itself. The leader's only task is to propose the comparisons.
+Each node sends its report to all the others, but only decides about its own store. The leader's only task is to propose
+the comparisons (see comparison.py). The monitor runs on the event loop.
 """
 
 from __future__ import annotations
@@ -35,19 +36,19 @@ _OLD_STORE_POLL_INTERVAL_S = 5.0
 _PROPOSAL_PAUSE_S = 1.0
 _PROPOSAL_TIMEOUT_S = 5.0
 _OUTVOTED = "its rolling checksums differ from the majority"
-_NAMED = "a verification has found that it differs from the majority"
-_LOG_DAMAGED = "a file of its Raft log was damaged or missing"
+_FAILED_VERIFICATION = "a verification found that it differs from the majority"
+_LOG_DAMAGED = "one of its Raft log files was damaged or missing"
 _log = structlog.get_logger("repair")
 
 
 @dataclass(kw_only=True, eq=False)
 class ReplicaMonitor:
-    """`run` must run as long as the node serves.
+    """Monitors this node's store and Raft log for damage. `run` must keep running while the node serves.
 
     Args:
-        list_addresses: returns the addresses of the members, for clients.
-        refuse_reads: is called with the reason why this node must serve no reads, or with an empty string.
-        begin_repair: is called when the store is faulty, and a healthy majority can replace it.
+        list_addresses: returns the members' client addresses.
+        refuse_reads: called with the reason why this node must not serve reads, or with "" if it may.
+        begin_repair: called when the store is faulty and a healthy majority can replace it.
     """
 
     data: DataDirectory
@@ -59,8 +60,9 @@ class ReplicaMonitor:
     refuse_reads: Callable[[str], None]
     begin_repair: Callable[[StoreDamage], None]
     _report: ReplicaReport = field(default_factory=ReplicaReport)
-    # What is wrong with the store, and why its repair has not begun.
+    # What is wrong with the store. Empty if it is healthy.
     _fault: str = ""
+    # Why the repair of a faulty store has not started.
     _obstacle: str = ""
 
     def get_status(self) -> RepairStatus:
@@ -78,6 +80,7 @@ class ReplicaMonitor:
 
     async def run(self) -> None:
         """Watch the store and the Raft log until cancelled."""
+        # Ask the leader for a fresh comparison.
         self._report.min_index = self.consensus.get_status().commit_index + 1
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._propose_comparisons())
@@ -89,28 +92,33 @@ class ReplicaMonitor:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _judge_store(self) -> None:
+        """Check the store's health, report it to the peers, and start a repair if one is needed and possible."""
         fault = self._find_fault()
         if fault and not self._fault:
-            _log.error("the store of this node is faulty", cause=fault)
+            _log.error("this node's store is faulty", cause=fault)
         self._fault = fault
         self._report = self._build_report()
         self.consensus.peers.report_replica(self._report)
+
         replicas = self._collect_reports()
-        # The cluster records only voters as diverged (see `_record_verdicts`), so a learner withdraws by itself.
+        # The cluster only marks voters as diverged (see `_record_verdicts`), so a learner must stop serving on its own.
         self.refuse_reads("" if self.state.node_id in replicas.voters else fault)
         self.scrubber.set_verification_wanted(replicas.has_fault())
         self._obstacle = self._find_obstacle(replicas) if fault else ""
         if fault and not self._obstacle:
-            self.begin_repair(StoreDamage(fault, fault))
+            self.begin_repair(StoreDamage(cause=fault, detail=fault))
 
     def _find_fault(self) -> str:
+        """Return what is wrong with this node's store, or an empty string."""
         node_id = self.state.node_id
         if damage := self.scrubber.get_status().damage:
             return damage
         if self._collect_reports().is_outvoted(node_id):
             return _OUTVOTED
-        if self.state.store.state.diverged.found_at.get(node_id, 0) > self.history.get_last_store_repair().store_index:
-            return _NAMED
+        # A finding from before the last repair refers to the old store.
+        diverged_at_index = self.state.store.state.diverged.found_at.get(node_id, 0)
+        if diverged_at_index > self.history.get_last_store_repair().store_index:
+            return _FAILED_VERIFICATION
         return ""
 
     def _build_report(self) -> ReplicaReport:
@@ -123,7 +131,7 @@ class ReplicaMonitor:
         return ReplicaReport(
             health=health,
             digests=self.state.digests,
-            # A state transfer may have skipped the comparison that this node asked for at its start.
+            # A state transfer may have skipped the comparison that this node requested at startup.
             min_index=max(self._report.min_index, self.state.installed_index + 1),
             voters=sorted(self.consensus.peers.voters),
         )
@@ -154,11 +162,11 @@ class ReplicaMonitor:
                 await self.consensus.propose(Command(compare_replicas=CompareReplicas()), timeout_s=_PROPOSAL_TIMEOUT_S)
                 due_at_s = time.monotonic() + COMPARISON_INTERVAL_S
             except QuiesceError as error:
-                _log.info("the replicas were not compared", error=error.message())
+                _log.info("could not compare the replicas", error=error.message())
             await asyncio.sleep(_PROPOSAL_PAUSE_S)
 
     async def _record_verdicts(self) -> None:
-        """Have this node recorded as diverged while its store is faulty. It then serves no reads, and does not lead."""
+        """Keep this node marked as diverged while its store is faulty, so that it neither serves reads nor leads."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
             if (verdict := self._build_verdict()) is None:
@@ -167,38 +175,46 @@ class ReplicaMonitor:
                 async with DaemonClient(self.list_addresses()) as client:
                     await client.admin.record_verification(verdict)
             except QuiesceError as error:
-                _log.warning("the cluster has not recorded the health of this store", error=error.message())
+                _log.warning("could not report this store's health to the cluster", error=error.message())
             await asyncio.sleep(_PROPOSAL_PAUSE_S)
 
     def _build_verdict(self) -> RecordVerificationRequest | None:
-        """Return the request that takes this node out of service or returns it, or None if nothing must change."""
+        """Return a request that marks this node as diverged or clears that mark, or None if no change is needed.
+
+        A marked node serves no reads. A voter marks itself if its data differs from the majority's, or if its scrub
+        found damage, unless it is the last voter still serving. It clears the mark once it is healthy and matches.
+        """
         node_id = self.state.node_id
         applied = self.state.store.state
+        applied_index, _ = applied.applied
         diverged_nodes = list_diverged_members(applied)
         replicas = self._collect_reports()
         if node_id in diverged_nodes:
-            # `_fault` may be older than the entry that has named this node.
+            # Check again, because `_fault` may predate the entry that marked this node.
             if self._find_fault() or not replicas.agrees_with_majority(node_id):
                 return None
-            return RecordVerificationRequest(index=applied.applied[0], cleared_nodes=[node_id])
-        if node_id not in replicas.voters or set(replicas.voters) <= {node_id, *diverged_nodes}:
+            return RecordVerificationRequest(index=applied_index, cleared_nodes=[node_id])
+
+        is_last_serving_voter = set(replicas.voters) <= {node_id, *diverged_nodes}
+        if node_id not in replicas.voters or is_last_serving_voter:
             return None
-        request = RecordVerificationRequest(index=applied.applied[0], diverged_nodes=[node_id])
+        request = RecordVerificationRequest(index=applied_index, diverged_nodes=[node_id])
         if replicas.is_outvoted(node_id):
             return request
-        # A finding of the scrub may come from a bug that all nodes have. So only the first node leaves service.
+        # Damage found by the scrub could be a bug that affects all nodes, so only the first node leaves service.
         request.only_first = True
         return request if self.scrubber.get_status().damage and not diverged_nodes else None
 
     async def _scrub_log_periodically(self) -> None:
-        interval_s = min(self.scrubber.get_status().period_ms / 2000, _MAX_LOG_SCRUB_INTERVAL_S)
+        store_scrub_period_s = self.scrubber.get_status().period_ms / 1000
+        interval_s = min(store_scrub_period_s / 2, _MAX_LOG_SCRUB_INTERVAL_S)
         while True:
             await self._record_log_repair()
             await asyncio.sleep(interval_s)
             await self.consensus.scrub_log()
 
     async def check_log_before_stop(self, timeout_s: float) -> None:
-        """Scrub the segment that has the term and the vote. This is the last chance to rewrite it from memory."""
+        """Scrub the segment that holds the term and vote. Shutdown is the last chance to rewrite it from memory."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.consensus.scrub_log(
@@ -211,16 +227,21 @@ class ReplicaMonitor:
             if self.consensus.take_log_repair():
                 await asyncio.to_thread(self.history.add, _LOG_DAMAGED)
         except QuiesceError as error:
-            _log.warning("the repair of the Raft log was not recorded", error=error.message())
+            _log.warning("could not record the Raft log repair", error=error.message())
 
     async def _remove_old_store_when_expendable(self) -> None:
         while await asyncio.to_thread(self.data.damaged_store.exists):
             await asyncio.sleep(_OLD_STORE_POLL_INTERVAL_S)
             if self._is_old_store_expendable():
-                _log.info("removing the store that a repair has replaced", path=str(self.data.damaged_store))
+                _log.info("removing the old store after a repair", path=str(self.data.damaged_store))
                 await asyncio.to_thread(shutil.rmtree, self.data.damaged_store, ignore_errors=True)
 
     def _is_old_store_expendable(self) -> bool:
+        """Return whether the store that a repair replaced can be deleted.
+
+        The new store must agree with the majority. Unless disk space is low, it must also have passed a scrub and be
+        24 hours old.
+        """
         if self._fault or not self._collect_reports().agrees_with_majority(self.state.node_id):
             return False
         is_scrubbed = self.scrubber.get_status().completed_ms > 0

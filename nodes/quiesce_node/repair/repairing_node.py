@@ -1,4 +1,8 @@
-"""A node that has set its store aside. It refuses all clients, takes part in Raft, and waits for a new store."""
+"""Runs a node whose store was set aside as damaged, until it receives a new store from the leader.
+
+The node rejects all client calls and applies no entries. It still stores entries and votes, so it continues to count
+toward the quorum.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class MissingStore:
     """The state machine of a node without a store. It can only install a checkpoint.
 
     Args:
-        on_installed: is called with the log index of the new store, when that store is durable.
+        on_installed: called with the new store's log index, once that store is durable.
     """
 
     applied = (0, 0)
@@ -46,8 +50,8 @@ class MissingStore:
         self._on_installed = on_installed
 
     def install_checkpoint(self, directory: Path) -> None:
-        """Make a checkpoint the store of this node. Raises DamagedStore, NodeBelowLevel or DiskFailed."""
-        # They are copies of the damaged store. A backup that still has its lease must not read them.
+        """Install a checkpoint as this node's store. Raises DamagedStore, NodeBelowLevel or DiskFailed."""
+        # The backup checkpoints are copies of the damaged store. A backup that still holds a lease must not read them.
         self._files.remove_tree(self._data.checkpoints)
         self._on_installed(replace_damaged_store(self._data.store, directory, self._data.damaged_store, self._files))
 
@@ -65,11 +69,11 @@ class MissingStore:
 
 
 class RepairingNode:
-    """Runs in place of the node until it has a new store.
+    """Runs on the event loop in place of the normal node, until a new store is installed.
 
     Args:
-        address: the address that this node reports to its peers.
-        options: the same options as for the node with a store.
+        address: the address that this node advertises to its peers.
+        options: the node's normal Raft options.
     """
 
     def __init__(
@@ -83,6 +87,7 @@ class RepairingNode:
         options: ConsensusOptions,
         watermark: Watermark,
     ) -> None:
+        """Set up a node that takes part in Raft without a store, until a peer's copy replaces its damaged store."""
         self._identity = identity
         self._data = data
         self._damage = damage
@@ -91,8 +96,10 @@ class RepairingNode:
         self._disk = options.disk
         self._removed = asyncio.Event()
         self._is_installed = False
-        # The members of a verified majority. They stay confirmed if another member restarts during a long transfer.
+        # The nodes that were part of a verified majority, and may therefore send their store. They are remembered in
+        # case another member restarts during a long transfer.
         self._sources: set[int] = set()
+        # The current repair step, as shown in the error that clients receive.
         self._step = "it is starting"
         self._consensus = Consensus(
             node_id=identity.node_id,
@@ -106,18 +113,18 @@ class RepairingNode:
         )
 
     async def run(self, server: RpcServer, peer_server: PeerServer, stop: asyncio.Event) -> None:
-        """Run until the new store is installed, or `stop` is set.
+        """Run Raft without a store, rejecting client calls, until a new store is installed or `stop` is set.
 
         Raises:
             DamagedStore: the node must not repair itself. The error gives the reason.
-            DamagedLog: its term, its vote, its membership or the end of its log is lost too.
+            DamagedLog: the node has also lost its term, vote, membership or log tail.
             NodeRemoved: the node was removed from its cluster.
             DiskFailed: a disk operation failed.
         """
         await self._consensus.start()
         try:
             if refusal := self._history.explain_refusal(self._identity.node_id, self._consensus.peers.voters):
-                detail = f"{self._damage.detail}. The node does not repair it, because {refusal}"
+                detail = f"{self._damage.detail}. The node will not repair it, because {refusal}"
                 raise DamagedStore(path=self._data.store, detail=detail)
             peer_server.set_handlers(self._consensus.peer_handlers)
             await start_rejecting_server(server, self._build_refusal)
@@ -139,11 +146,11 @@ class RepairingNode:
             await asyncio.to_thread(self._watermark.measure_free_space)
             self._request_store(min_index)
             await asyncio.sleep(_POLL_INTERVAL_S)
-        # The leader should get the answer to its transfer before the port closes.
+        # Let the leader receive the response to its state transfer before the port closes.
         await self._consensus.state_receiver.wait_for_installation()
 
     def _request_store(self, min_index: int) -> None:
-        """Tell the other nodes from which of them this node accepts a store now."""
+        """Tell the peers which of them may send this node a store, and update the repair status."""
         replicas = self._collect_reports()
         self._sources.update(replicas.find_repair_sources(min_index))
         self._sources -= {node for node in self._sources if replicas.is_in_doubt(node)}
@@ -155,30 +162,32 @@ class RepairingNode:
                 repair_sources=() if obstacle else sorted(self._sources),
             )
         )
-        step = f"it waits, because {obstacle}" if obstacle else "it receives a new store from the leader"
+        step = f"it is waiting, because {obstacle}" if obstacle else "it is receiving a new store from the leader"
         if step != self._step:
             self._step = step
             _log.warning("repairing the store", step=step)
 
     def _collect_reports(self) -> ReplicaReports:
         peers = self._consensus.peers
-        # This node applies no changes of the membership, so the leader may know newer voters.
+        # This node does not apply membership changes, so the leader's list of voters may be newer.
         leader_report = peers.replica_reports.get(self._consensus.get_status().leader_id, ReplicaReport())
         return ReplicaReports(peers.replica_reports, leader_report.voters or peers.voters)
 
     def _find_obstacle(self, replicas: ReplicaReports) -> str:
+        """Return why this node cannot receive a store yet, or an empty string."""
         if not self._sources:
             return replicas.explain_missing_sources()
         if self._consensus.get_status().leader_id not in self._sources:
-            return "no node with a verified store is the leader"
-        if (needed_bytes := self._consensus.state_receiver.needed_free_bytes) > self._watermark.free:
+            return "there is no leader with a verified store"
+        needed_bytes = self._consensus.state_receiver.needed_free_bytes
+        if needed_bytes > self._watermark.free:
             return f"its disk needs {format_size(needed_bytes)} of free space for a second store"
         peers = self._consensus.peers
         for node, report in replicas.reports.items():
             # If two nodes ask at the same moment, the lower id goes first.
             goes_first = node < self._identity.node_id or not peers.replica_report.repair_sources
             if report.repair_sources and node in peers.callers and goes_first:
-                return f"node {node} is repaired first"
+                return f"node {node} is being repaired first"
         return ""
 
     def _check_store_sender(self, sender: int) -> None:
@@ -186,7 +195,7 @@ class RepairingNode:
             raise self._build_refusal()
 
     def _finish_repair(self, store_index: int) -> None:
-        """Record the repair, and allow the store to be opened. Runs on the applier's thread."""
+        """Record the repair, and allow the store to be opened. Runs on the applier thread."""
         self._history.add(self._damage.cause, store_index=store_index)
         self._disk.remove(self._data.damage_marker)
         self._disk.sync_directory(self._data.path)

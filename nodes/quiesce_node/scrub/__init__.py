@@ -1,8 +1,9 @@
-"""The scrub: a running node checks its whole store regularly, with the rules of `quiesce nodes check`.
+"""The scrub: a running node periodically checks its entire store, using the same rules as `quiesce nodes check`.
 
-`Scrubber` in `scheduler.py` runs in the daemon. For each step of a pass it takes a checkpoint, and starts the worker in
-`worker.py`. The scrub never changes the store.
+Backups miss most damage, because they read only the changed pages of one replica. The scrub reads everything, and
+never modifies the store.
 
-A backup reads only changed pages on one replica, so it misses most damage. A pass has steps, because one checkpoint for
-hours could keep a second copy of the store on the disk.
+One complete check is called a pass. A pass is split into steps, because holding a single checkpoint for hours could
+double the store's disk usage. For each step, `scheduler.Scrubber` takes a new checkpoint in the daemon, and starts the
+worker process in `worker.py`.
 """

@@ -1,7 +1,7 @@
-"""How far the scrub is, and what follows from that. Pure. The file is described in docs/formats/node-directory.md.
+"""Tracks the scrub's progress, and decides when the next pass is due. This module does no I/O.
 
-A pass begins half a period after the last one began. So it has half a period to end, and no key is unread for longer
-than a period.
+Every key must be checked at least once per scrub period. A pass therefore starts half a period after the previous pass
+started, which leaves it half a period to finish. The progress file is described in docs/formats/node-directory.md.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from msgspec.structs import replace
 
 from quiesce.limits import MEBIBYTE
 
-# A store that is new on this node, or damaged, is checked after this time. The node may still be catching up before.
+# The longest delay before a new or damaged store is checked. The delay gives the node time to catch up.
 _MAX_FIRST_DELAY_MS = 3_600_000
-# Bytes per second. A worker needs a small part of a processor for them.
+# Read rates in bytes per second. At these rates, the worker uses a small fraction of one CPU.
 NORMAL_RATE = 16 * MEBIBYTE
 RATE_DURING_BACKUP = MEBIBYTE
-# Every user may read the status of a node, so this text names no file.
-DAMAGED_FILE = "a file of its store is damaged or missing"
+# Any user can read the node status, so this message does not include the file name.
+DAMAGED_FILE = "a file in its store is damaged or missing"
 
 
 class ScrubStage(StrEnum):
-    """The stages of a pass, in their order."""
+    """The stages of a pass, in the order in which they run."""
 
     METADATA = "metadata"
     RECORDS = "records"
-    # Each record has its index entries.
+    # Checks that no record is missing from its indexes.
     INDEXED_RECORDS = "indexed-records"
-    # Each index entry has its record.
+    # Checks that every index entry points to a matching record.
     INDEX_ENTRIES = "index-entries"
     CHANGE_LOG = "change-log"
 
 
 class ScrubPosition(msgspec.Struct, frozen=True):
-    """A pass has checked the earlier stages, and the keys of `stage` below `key`."""
+    """Where a pass resumes. All earlier stages have been checked, as have the keys below `key` in `stage`."""
 
     stage: ScrubStage = ScrubStage.METADATA
     key: bytes = b""
 
 
 class ScrubTask(msgspec.Struct, frozen=True):
-    """The input of one step. It ends at the first opportunity after `duration_s`."""
+    """The input for one step. The worker stops at the first opportunity after `duration_s`."""
 
     checkpoint: Path
     position: ScrubPosition
@@ -51,28 +51,28 @@ class ScrubTask(msgspec.Struct, frozen=True):
 
 
 class ScrubReport(msgspec.Struct, frozen=True):
-    """The result of one step. `position` is None if the pass has ended. `damage` contains no data."""
+    """The result of one step. `position` is None if the pass is over. `damage` never contains user data."""
 
     position: ScrubPosition | None
     damage: str = ""
 
 
 class ScrubProgress(msgspec.Struct, frozen=True):
-    """The state of the scrub of one store. Times are Unix milliseconds."""
+    """The persistent scrub state of one store. Times are Unix milliseconds."""
 
     # Changes if a restore, a salvage or a state transfer replaces the store.
     store_id: str
-    # When the last pass began that has ended. Without one: when the node first had this store.
+    # When the last finished pass started. Before the first pass, this is when the node received the store.
     checked_from_ms: int
-    # When the last pass ended that found no damage; 0: never.
+    # When a pass last finished without finding damage, or 0 if none has.
     completed_ms: int = 0
     damage: str = ""
-    # The running pass; 0: none.
+    # When the current pass started, or 0 if no pass is running.
     started_ms: int = 0
     position: ScrubPosition = ScrubPosition()
 
     def is_due(self, now_ms: int, period_ms: int) -> bool:
-        """Return whether a pass runs, or must begin."""
+        """Return whether a pass is in progress, or should start now."""
         is_trusted = self.completed_ms and not self.damage
         delay_ms = period_ms // 2 if is_trusted else min(period_ms // 4, _MAX_FIRST_DELAY_MS)
         return bool(self.started_ms) or now_ms >= self.checked_from_ms + delay_ms
@@ -85,13 +85,15 @@ class ScrubProgress(msgspec.Struct, frozen=True):
         return now_ms >= self.checked_from_ms + period_ms * 3 // 4
 
     def limit_to(self, now_ms: int) -> ScrubProgress:
-        """Return the state without times in the future. A clock that was ahead must not postpone the next pass."""
+        """Clamp the start times to `now_ms`, so that a clock that used to be ahead cannot postpone the next pass."""
         return replace(self, checked_from_ms=min(self.checked_from_ms, now_ms), started_ms=min(self.started_ms, now_ms))
 
     def apply_report(self, report: ScrubReport, now_ms: int) -> ScrubProgress:
-        """Return the state after a step. Known damage stays until a whole pass has found none."""
+        """Return the progress after a step. Known damage is cleared only when a complete pass finds none."""
         if report.position is not None:
             return replace(self, position=report.position)
         if report.damage:
-            return ScrubProgress(self.store_id, now_ms, self.completed_ms, report.damage)
-        return ScrubProgress(self.store_id, self.started_ms, now_ms)
+            return ScrubProgress(
+                self.store_id, checked_from_ms=now_ms, completed_ms=self.completed_ms, damage=report.damage
+            )
+        return ScrubProgress(self.store_id, checked_from_ms=self.started_ms, completed_ms=now_ms)

@@ -1,6 +1,9 @@
-"""Runs the steps of the scrub in the daemon, keeps its progress across restarts, and reports what it finds.
+"""Schedules scrub steps in the node daemon, saves the progress across restarts, and reports any damage.
 
-A step holds a checkpoint. It gives way to a backup, and is given up if the disk needs the space.
+Each step runs a worker process on a new checkpoint. Steps yield to backups, and a step is aborted if the disk runs low
+on space, because its checkpoint keeps obsolete table files alive.
+
+Besides the periodic passes, self-repair can request a verification: an immediate full pass with no rate limit.
 """
 
 from __future__ import annotations
@@ -35,21 +38,21 @@ from quiesce_node.state.divergence import list_diverged_members
 from quiesce_node.worker.orders import WorkerOrder
 from quiesce_node.worker.process import WorkerProgram, run_worker
 
-# The start of a worker costs a few tenths of a second. A restart of the node loses one step.
+# The step duration is a trade-off: starting a worker takes a few tenths of a second, and a restart loses one step.
 STEP_S = 60.0
 POLL_S = 0.5
 MAX_RETRY_PAUSE_S = 60.0
-_RESULT_LOST = "its last result is lost, while the node counts as diverged"
+_RESULT_LOST = "its last scrub result was lost while the node is marked as diverged"
 _log = structlog.get_logger("scrub")
 SCRUB = WorkerProgram("scrub worker", "quiesce_node.scrub.worker:scrub_checkpoint", ScrubReport)
 
 
-class _StepGivenUp(Exception):
-    """The disk needs the space of the step's checkpoint, the store was replaced, or a verification begins."""
+class _StepAborted(Exception):
+    """The step must stop because disk space is low, the store was replaced, or a verification was requested."""
 
 
 class _Verification(enum.Enum):
-    """The state of the extra pass that a fault of any replica demands."""
+    """The state of the extra pass that is required when any replica is faulty."""
 
     UNWANTED = enum.auto()
     WANTED = enum.auto()
@@ -58,11 +61,11 @@ class _Verification(enum.Enum):
 
 
 class Scrubber:
-    """The scrub of one node. `run` must run as long as the node.
+    """Scrubs the store of one node. Keep `run` running for the lifetime of the node.
 
     Args:
-        period_ms: the time within which damage is found.
-        has_clients: returns whether the worker must pause for clients.
+        period_ms: the entire store is checked at least once in this period.
+        has_clients: returns whether clients are active, in which case the worker yields to them.
     """
 
     def __init__(
@@ -75,20 +78,26 @@ class Scrubber:
         period_ms: int,
         has_clients: Callable[[], bool],
     ) -> None:
+        """Set up the scrub, which checks the entire store for damage every `period_ms`, and load its saved progress."""
         self._identity = identity
         self._data = data
         self._state = state
         self._watermark = watermark
         self._period_ms = period_ms
         self._has_clients = has_clients
-        self._retry_pause_s = min(period_ms / 20_000, MAX_RETRY_PAUSE_S)
+        period_s = period_ms / 1000
+        self._retry_pause_s = min(period_s / 20, MAX_RETRY_PAUSE_S)
         self._progress_path = data.scrub / "progress"
         self._saved_progress = self._load_progress()
         self._progress = self._saved_progress or self._build_first_progress()
+        # A verification is an extra pass that is required when any replica is faulty.
         self._verification = _Verification.UNWANTED
+        # When the last verification finished.
         self._verified_ms = 0
-        # Why no step runs now, and why the last one has no result.
-        self._obstacle = self._failure = ""
+        # What currently prevents the next step from running, if anything.
+        self._obstacle = ""
+        # Why the last step produced no result. Empty if it succeeded.
+        self._failure = ""
 
     def get_status(self) -> ScrubStatus:
         """Return the state of the scrub."""
@@ -104,7 +113,10 @@ class Scrubber:
         )
 
     def set_verification_wanted(self, is_wanted: bool) -> None:
-        """Begin a whole pass at once, without a rate limit. Its result counts for a day, while `is_wanted` stays."""
+        """Request or cancel a verification, which is an immediate full pass with no rate limit.
+
+        While `is_wanted` remains true, a result stays valid for one day. After that, the pass is repeated.
+        """
         has_expired = self._verification is _Verification.FINISHED and clock_ms() - self._verified_ms > DAY_MS
         if not is_wanted:
             self._verification = _Verification.UNWANTED
@@ -112,7 +124,7 @@ class Scrubber:
             self._verification = _Verification.WANTED
 
     def is_verified(self) -> bool:
-        """Return whether the pass that `set_verification_wanted` has begun has ended without damage."""
+        """Return whether the requested verification has finished without finding damage."""
         return not self.get_status().damage and self._verification is _Verification.FINISHED
 
     async def run(self) -> None:
@@ -123,8 +135,8 @@ class Scrubber:
                     await asyncio.sleep(POLL_S)
             except QuiesceError as error:
                 self._obstacle = ""
-                # The message may have paths and output of the worker, which the status must not show.
-                self._failure = f"a step has failed with {error.reason}; see the log of the node"
+                # Keep the message out of the status, because it may contain paths and worker output.
+                self._failure = f"a scrub step failed with {error.reason}; see the node's log"
                 _log.warning("scrub step failed", error=error.message())
                 await asyncio.sleep(self._retry_pause_s)
 
@@ -134,26 +146,33 @@ class Scrubber:
             self._verification = _Verification.UNWANTED
 
     async def _advance_pass(self) -> bool:
-        """Run the next step, if it is due and may run. Return whether it has run."""
+        """Start a scrub pass if one is due, and run its next step unless that is blocked. Return whether a step ran.
+
+        A pass checks the entire store in many steps. A verification is an extra pass, run when any replica is faulty.
+        """
         self._forget_replaced_store()
         now_ms = clock_ms()
         if self._verification is _Verification.WANTED:
             self._begin_verification(now_ms)
+        # Clamp the saved start times, in case the clock was set back.
         self._progress = self._progress.limit_to(now_ms)
         is_due = self._progress.is_due(now_ms, self._period_ms)
         if is_due and not self._progress.started_ms:
             self._progress = replace(self._progress, started_ms=now_ms)
             _log.info("scrub started")
+
+        # Delete the previous step's checkpoint and save the progress, even if no step can run now.
         if self._data.scrub_checkpoint.parent.exists():
             await asyncio.to_thread(remove_tree, self._data.scrub_checkpoint.parent)
         if self._progress != self._saved_progress:
             await asyncio.to_thread(self._save_progress, self._progress)
+
         if not is_due:
             self._obstacle = ""
         elif self.lacks_space():
-            self._obstacle = "the disk has too little free space for a checkpoint"
+            self._obstacle = "there is not enough free disk space for a checkpoint"
         elif self._yields_to_backup():
-            self._obstacle = "it waits for the end of a backup or a drain"
+            self._obstacle = "the scrub is waiting for a backup or drain to finish"
         else:
             await self._run_step()
             return True
@@ -162,9 +181,13 @@ class Scrubber:
     def _begin_verification(self, now_ms: int) -> None:
         self._verification = _Verification.RUNNING
         self._progress = replace(self._progress, started_ms=now_ms, position=ScrubPosition())
-        _log.info("scrub started, because a replica is faulty or differs")
+        _log.info("scrub started because a replica is faulty or has diverged")
 
     async def _run_step(self) -> None:
+        """Take a checkpoint, let a worker process check the next part of it, and update the progress.
+
+        The progress is left unchanged if the step is aborted, or if the store is replaced while the step runs.
+        """
         store_id = self._progress.store_id
         task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S)
         try:
@@ -176,24 +199,27 @@ class Scrubber:
                 node_id=self._identity.node_id,
                 choose_order=lambda: self._choose_order(store_id),
                 silence_s=max(self._period_ms, DAY_MS) / 1000,
-                # A repair waits for the verification, and the remaining nodes are busier than usual meanwhile.
+                # A verification (the extra pass when a replica is faulty) must not run at idle priority: a repair is
+                # waiting for it, and the remaining nodes are busier than usual until then.
                 idle=self._verification is not _Verification.RUNNING,
             )
-        except _StepGivenUp:
+        except _StepAborted:
             return
         except DamagedStore as error:
-            _log.error("the scrub cannot take a checkpoint", error=error.message())
-            report = ScrubReport(None, DAMAGED_FILE)
+            _log.error("scrub could not take a checkpoint", error=error.message())
+            report = ScrubReport(position=None, damage=DAMAGED_FILE)
         if store_id != self._get_store_id():
             return
-        if report.position is None and self._verification is _Verification.RUNNING:
+
+        is_pass_finished = report.position is None
+        if is_pass_finished and self._verification is _Verification.RUNNING:
             self._verification = _Verification.FINISHED
             self._verified_ms = clock_ms()
         self._failure = ""
         self._progress = self._progress.apply_report(report, clock_ms())
         if report.damage:
             _log.error("scrub found damage", damage=report.damage, remedy="see docs/runbooks/node-damaged.md")
-        elif report.position is None:
+        elif is_pass_finished:
             _log.info("scrub found no damage")
 
     def _prepare_step(self) -> None:
@@ -207,12 +233,12 @@ class Scrubber:
         return f"{self._identity.cluster_id}/{self._state.store.engine.directory.name}"
 
     def lacks_space(self) -> bool:
-        """Return whether the old tables that a checkpoint keeps could soon stop the writes of clients."""
+        """Return whether free space is so low that the tables pinned by a checkpoint could soon block client writes."""
         watermark = self._watermark
         return watermark.free < watermark.write_threshold + watermark.reserve // 2
 
     def _yields_to_backup(self) -> bool:
-        # During a backup, one replica reads, and the others serve all clients. So none has time to spare.
+        # No replica has spare capacity during a backup: one is being read, and the others serve all the clients.
         has_lease = self._state.store.state.lease is not None
         return has_lease and not self._is_urgent()
 
@@ -220,15 +246,16 @@ class Scrubber:
         return self._verification is _Verification.RUNNING or self._progress.is_urgent(clock_ms(), self._period_ms)
 
     def _choose_order(self, store_id: str) -> WorkerOrder:
+        """Return the current throttle settings for the running worker, or raise _StepAborted to stop it."""
         if self.lacks_space():
-            self._failure = "a step was given up, because the disk had too little free space"
-            raise _StepGivenUp
+            self._failure = "a scrub step was aborted because the disk was low on free space"
+            raise _StepAborted
         if store_id != self._get_store_id() or self._verification is _Verification.WANTED:
-            raise _StepGivenUp
+            raise _StepAborted
         return WorkerOrder(self._choose_rate(), self._has_clients())
 
     def _choose_rate(self) -> int:
-        """Return the bytes per second that the worker may read; 0: no limit."""
+        """Return the worker's read rate limit in bytes per second, or 0 for no limit."""
         if self._is_urgent():
             return 0
         return RATE_DURING_BACKUP if self._yields_to_backup() else NORMAL_RATE
@@ -239,16 +266,19 @@ class Scrubber:
         except FileNotFoundError:
             return None
         except (OSError, MalformedObject, ValueError) as error:
-            _log.warning("the progress of the scrub is lost", path=str(self._progress_path), error=str(error))
+            _log.warning("could not read the scrub progress file", path=str(self._progress_path), error=str(error))
             return None
 
     def _build_first_progress(self) -> ScrubProgress:
-        """Return the state without a valid file. If the last result is lost, the next pass is overdue."""
+        """Return the initial progress if there is no valid progress file. If a result was lost, a pass is overdue."""
         overdue = ScrubProgress(self._get_store_id(), clock_ms() - self._period_ms)
         if self._identity.node_id in list_diverged_members(self._state.store.state):
-            # The cause may be a damaged index. A backup compares only records, and would return the node to service.
+            # Assume damage, because the cause may be a damaged index. Backups compare only records, so the next
+            # backup would otherwise return the node to service.
             return replace(overdue, damage=_RESULT_LOST)
-        return overdue if os.path.lexists(self._progress_path) else ScrubProgress(self._get_store_id(), clock_ms())
+        if os.path.lexists(self._progress_path):
+            return overdue
+        return ScrubProgress(self._get_store_id(), clock_ms())
 
     def _save_progress(self, progress: ScrubProgress) -> None:
         try:

@@ -1,7 +1,7 @@
-"""One step of a scrub: a process that checks a part of a checkpoint, and sends one `ScrubReport`.
+"""The scrub's worker process: runs one step by checking part of a checkpoint, and sends one `ScrubReport`.
 
-Each step has a newer checkpoint. So it compares only things that it reads itself. It can end after any key, except
-within the metadata or a record cluster: their sums need one state.
+Each step reads a newer checkpoint than the previous step, so it can only compare data that it reads itself. A step can
+stop after any key, except in the middle of the metadata or a record cluster, whose sums must come from a single state.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from quiesce_node.store.engine import CHANGES, META, Engine
 from quiesce_node.store.metadata import load_state
 from quiesce_node.worker.orders import enter_worker
 
-# What a row and a lookup count for, beyond their bytes. So the rate also limits the processor time for small rows.
+# The overhead charged for each row and each lookup, so that the rate limit also bounds the CPU time for small rows.
 _ROW_BYTES = 128
 _LOOKUP_BYTES = 2048
 _BATCH_BYTES = 256 << 10
 _MAX_LOGGED_FINDINGS = 10
 _END_KEY = keys.get_prefix_end(b"")
-# Every user may read the status of a node, so these texts name nothing.
+# Any user can read the node status, so these messages contain no names or keys.
 _DAMAGE_BY_STAGE = {
     ScrubStage.METADATA: "its metadata is invalid",
     ScrubStage.RECORDS: "its records do not match their checksums, counters or page stamps",
-    ScrubStage.INDEXED_RECORDS: "an index lacks the entry of a record",
-    ScrubStage.INDEX_ENTRIES: "an index has an entry that belongs to no record",
+    ScrubStage.INDEXED_RECORDS: "a record is missing from an index",
+    ScrubStage.INDEX_ENTRIES: "an index entry has no matching record",
 }
 
 
 class MeteredEngine(Engine):
-    """Opens a checkpoint, and calls `on_read` with the size of each batch that is read from it."""
+    """A read-only engine that periodically passes the number of bytes read to `on_read`, for rate limiting."""
 
     def __init__(self, checkpoint: Path, on_read: Callable[[int], None]) -> None:
         self._on_read = on_read
@@ -65,9 +65,10 @@ class MeteredEngine(Engine):
 def run_scrub_step(
     engine: Engine, position: ScrubPosition, should_end: Callable[[], bool], warn: Callable[[str], None]
 ) -> ScrubReport:
-    """Check a store from `position` on, until `should_end` returns True, damage is found, or the pass ends.
+    """Check a store, starting at `position`, until `should_end` returns True, damage is found, or the pass is complete.
 
-    A step always makes progress. `warn` gets the details of the damage.
+    In the first case, the report contains the position at which the next step resumes. A step always makes some
+    progress. Details of any damage are passed to `warn`.
 
     Raises:
         DamagedStore, DiskFailed: the store cannot be read.
@@ -75,23 +76,25 @@ def run_scrub_step(
     findings = Findings()
     check = ContentCheck(engine, load_state(engine), "store", findings, lambda _: None)
     stages = list(ScrubStage)
-    for stage in stages[stages.index(position.stage) :]:
-        for next_key in _check_stage(check, engine, stage, position.key if stage is position.stage else b""):
+    remaining_stages = stages[stages.index(position.stage) :]
+    for stage in remaining_stages:
+        start_key = position.key if stage is position.stage else b""
+        for next_key in _check_stage(check, engine, stage, start_key):
             if findings.count:
                 break
             if should_end():
                 return ScrubReport(ScrubPosition(stage, next_key))
         if findings.count:
-            # The findings of the other stages have index keys. These are data, which must not get into a log.
+            # Findings from the other stages contain index keys, which are user data and must not be logged.
             if stage in (ScrubStage.METADATA, ScrubStage.RECORDS):
                 for finding in findings.listed[:_MAX_LOGGED_FINDINGS]:
                     warn(finding.to_text())
-            return ScrubReport(None, _DAMAGE_BY_STAGE[stage])
-    return ScrubReport(None)
+            return ScrubReport(position=None, damage=_DAMAGE_BY_STAGE[stage])
+    return ScrubReport(position=None)
 
 
 def _check_stage(check: ContentCheck, engine: Engine, stage: ScrubStage, begin: bytes) -> Iterator[bytes]:
-    """Check the keys of a stage from `begin` on. After each part, yield the key from which the stage continues."""
+    """Check the keys of one stage, starting at `begin`. After each unit of work, yield the key to resume from."""
     match stage:
         case ScrubStage.METADATA if not begin:
             check.check_family(META)
@@ -103,14 +106,14 @@ def _check_stage(check: ContentCheck, engine: Engine, stage: ScrubStage, begin: 
         case ScrubStage.INDEX_ENTRIES:
             yield from check.indexes.look_up_records(begin)
         case ScrubStage.CHANGE_LOG:
-            # RocksDB checks each block that it reads.
+            # Scanning is enough, because RocksDB verifies the checksum of every block that it reads.
             yield from (key + b"\x00" for key, _ in engine.scan(CHANGES, begin, _END_KEY))
         case _:
             pass
 
 
 def scrub_checkpoint(task: ScrubTask, parent: Parent[ScrubReport]) -> None:
-    """The function of the worker."""
+    """Run the worker process: perform one throttled scrub step, and send the report to the daemon."""
     bytes_read = 0
 
     def pace_reads(size_bytes: int) -> None:
@@ -125,7 +128,8 @@ def scrub_checkpoint(task: ScrubTask, parent: Parent[ScrubReport]) -> None:
             deadline_s = time.monotonic() + task.duration_s
             report = run_scrub_step(engine, task.position, lambda: time.monotonic() >= deadline_s, parent.warn)
         except DamagedStore as error:
-            # Not DiskFailed: the system may only lack memory, space or file descriptors. The daemon repeats the step.
+            # DiskFailed is not treated as damage, because the system may just be out of memory, disk space or file
+            # descriptors. In that case the daemon retries the step.
             parent.warn(error.message())
-            report = ScrubReport(None, DAMAGED_FILE)
+            report = ScrubReport(position=None, damage=DAMAGED_FILE)
     parent.report(report)

@@ -1,5 +1,6 @@
-"""Decides whether a node serves clients and whether it leads, and takes admitted changes to the log.
+"""Decides whether a node serves clients and whether it should lead, and proposes admitted changes to the log.
 
-Start with `gate.py`, which has the states of a drain; `control.py` drives it. A request passes `calls.py`, and a change
-also `proposals.py`. Nothing here may keep a node from storing, acknowledging or voting.
+Start with `gate.py`, which defines the serving states, and `control.py`, which drives them. Requests are admitted by
+`calls.py`, and changes then pass through `proposals.py` and `pacing.py`. All of this runs on the event loop.
+This package must never prevent a node from storing entries, acknowledging them or voting.
 """

@@ -1,4 +1,8 @@
-"""Admits the calls of clients: a call must mean this cluster, and a read needs a node that serves now."""
+"""Admission checks that the gRPC handlers run for client calls.
+
+Every call must be addressed to this cluster, and a read must also pass the serving gate (gate.py). Running reads are
+tracked, so that a drain can wait for them or cancel them.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +28,12 @@ from quiesce_node.state.commands import encode_rejecting_unknown_fields
 
 NODE = "quiesce.v1.Node"
 RECORDS = "quiesce.v1.Records"
-# Their health says whether the node serves clients.
+# The gRPC health status of these services shows whether the node is serving clients.
 CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")
-# The maximum number of seconds for a call without a deadline, or with a longer one.
+# How long a call may wait for the cluster, even if it has no deadline or a later one.
 MAX_WAIT_S = 10.0
 _RETRY_MS = 100
-# A scan or a view is long after this many seconds. Backups prefer a node without long ones.
+# A scan or view is considered long-running after this time. Backups prefer to drain a node that has none.
 _LONG_READ_S = 0.2
 
 
@@ -40,16 +44,15 @@ def get_remaining_timeout_s(context: Context) -> float:
 
 
 class ClientCalls:
-    """Admits the calls of clients. The intake of the server limits their number.
+    """Admits client calls, and tracks running reads. The total number of calls is limited separately, by the server.
 
     Args:
-        node_id: this node.
-        cluster_id: the value that a caller's `quiesce-cluster-id` must have, if it is sent.
-        other_addresses: returns the addresses of the other members, for the errors of refused reads.
+        cluster_id: the value that a caller's `quiesce-cluster-id` header must have, if it is sent.
+        other_addresses: returns the other members' addresses, to which rejected reads are redirected.
         gate: the serving gate. It applies to reads but not to changes, because a drained leader must still write.
-        has_leader: returns whether this node knows a leader.
-        on_damage: called with disk damage that a read has found. The node must stop serving then.
-        admission: gets the pools of the services.
+        has_leader: returns whether this node knows of a leader.
+        on_damage: called when a read finds disk damage. The node must then stop serving.
+        admission: the admission controller in which the services create their pools.
         max_scans: maximum number of running scans and open views.
     """
 
@@ -65,12 +68,13 @@ class ClientCalls:
         admission: AdmissionController,
         max_scans: int,
     ) -> None:
+        """Set up the admission and tracking of client calls. `gate` decides whether the node is serving reads."""
         self.gate = gate
-        # When each running scan or view began, in seconds of the monotonic clock.
+        # The monotonic start time of each running scan or view, in seconds.
         self.scans: dict[ReadCall, float] = {}
         self.admission = admission
         self.views = self.create_pool("views", max_scans)
-        # The running reads, by the timeout that can end them.
+        # The timeout scope of each running read. Expiring a scope cancels its read.
         self.reads: set[asyncio.Timeout] = set()
         self._node_id = node_id
         self.cluster_id = cluster_id
@@ -79,15 +83,15 @@ class ClientCalls:
         self._on_damage = on_damage
 
     def count_long_reads(self) -> int:
-        """Return the number of scans and views that have been open for more than a moment."""
+        """Return the number of long-running scans and views."""
         now_s = time.monotonic()
         return sum(now_s - started_s >= _LONG_READ_S for started_s in self.scans.values())
 
     def check_cluster_id(self, context: Context) -> None:
-        """Check that the caller means this cluster.
+        """Check that the call is addressed to this cluster.
 
         Raises:
-            WrongCluster: the caller names another cluster.
+            WrongCluster: the caller specified a different cluster id.
         """
         for key, value in context.invocation_metadata() or ():
             if key == CLUSTER_ID_KEY and value != self.cluster_id:
@@ -98,7 +102,7 @@ class ClientCalls:
 
         Raises:
             WrongCluster: the call is for another cluster.
-            InvalidRequest: the request has a field that this node does not know.
+            InvalidRequest: the request contains a field that this node does not recognize.
         """
         self.check_cluster_id(context)
         encode_rejecting_unknown_fields(request)
@@ -109,18 +113,18 @@ class ClientCalls:
         return ReadCall(self, context, scan=False)
 
     def admit_scan(self, context: Context) -> ReadCall:
-        """Return the context manager for a read that streams."""
+        """Return the context manager for a streaming read."""
         return ReadCall(self, context, scan=True)
 
     def admit_read_in_view(self, context: Context) -> ReadCall:
         """Return the context manager for a read from an open view.
 
-        It also begins while this node is being drained, because the call that holds the view may still finish.
+        Such a read is admitted even during a drain, because the call that holds the view is allowed to finish.
         """
         return ReadCall(self, context, scan=False, gated=False)
 
     def cancel_reads(self) -> None:
-        """End all running reads with OutOfService."""
+        """Cancel all running reads with OutOfService."""
         now = asyncio.get_running_loop().time()
         for scope in list(self.reads):
             if not scope.expired():
@@ -133,7 +137,7 @@ class ClientCalls:
         return OutOfService(node_id=self._node_id, detail=detail, others=self._other_addresses())
 
     def create_pool(self, name: str, capacity: int) -> Pool:
-        """Return a new pool of this node, which refuses with NodeOverloaded."""
+        """Create an admission pool that raises NodeOverloaded when it is exhausted."""
         return self.admission.create_pool(
             name,
             capacity,
@@ -141,7 +145,7 @@ class ClientCalls:
         )
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:
-        """Return the error that sends a read to another node. The default reason is that of the gate."""
+        """Return the error that redirects a read to another node. `reason` defaults to the gate's reason."""
         if self.gate.state is GateState.CATCHING_UP and not self._has_leader():
             return NoLeader()
         reason = reason or self.gate.reason
@@ -151,11 +155,10 @@ class ClientCalls:
 
 
 class ReadCall:
-    """Context manager for a read. Its value is the number of seconds that the read may wait.
+    """Admits a read and makes it cancellable. Entering the context returns how many seconds the read may wait.
 
-    The read ends with OutOfService if the gate cuts it off, or if it finds damage on this node's disk. The caller then
-    reads from another node, and after damage this node repairs itself. A scan ends with NodeOverloaded if its slot is
-    evicted.
+    The read fails with OutOfService if a drain cancels it, or if it finds damage on this node's disk. The client then
+    retries on another node, and a damaged node repairs itself. A scan fails with NodeOverloaded if its slot is evicted.
     """
 
     __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope", "_slot")
@@ -165,17 +168,18 @@ class ReadCall:
         self._context = context
         self._scan = scan
         self._gated = gated
+        # A timeout without a deadline serves as the cancel scope: `cancel` makes it expire.
         self._scope = asyncio.timeout(None)
         self._cancel_reason = ""
         self._slot: Slot | None = None
 
     @property
     def peer(self) -> str:
-        """The address of the client."""
+        """The client's address."""
         return unquote(self._context.peer()).partition(":")[2]
 
     def cancel(self, reason: str = "") -> None:
-        """End this running read with OutOfService."""
+        """Cancel this read with OutOfService."""
         self._cancel_reason = reason
         if not self._scope.expired():
             self._scope.reschedule(asyncio.get_running_loop().time())
@@ -199,10 +203,12 @@ class ReadCall:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Release the read's resources, and translate a cancellation or disk error into the error for the client."""
         calls = self._calls
         try:
             await self._scope.__aexit__(kind, error, trace)
         except TimeoutError:
+            # The read was cancelled. An emptied slot means that the pool evicted it.
             if self._slot is not None and not self._slot.amount:
                 raise calls.views.build_error(self._slot.principal) from None
             raise calls.build_not_serving_error(self._cancel_reason) from None
@@ -219,7 +225,7 @@ class ReadCall:
 
 
 async def start_rejecting_server(server: RpcServer, build_error: Callable[[], QuiesceError]) -> None:
-    """Start the server of a node that cannot serve clients. Calls to services that it does not have get an error.
+    """Start the server for a node that cannot serve clients. Calls to unregistered services fail with `build_error()`.
 
     Raises:
         AddressInUse: the address is in use, or does not belong to this machine.
@@ -234,13 +240,13 @@ async def start_rejecting_server(server: RpcServer, build_error: Callable[[], Qu
 
 
 class RejectingRpcHandler(grpc.GenericRpcHandler):
-    """Answers all calls to the other services of a node with one error. Add the services that the node has first."""
+    """A fallback handler that rejects calls with a fixed error. Register the node's real services before it."""
 
     def __init__(self, build_error: Callable[[], QuiesceError]) -> None:
         self._build_error = build_error
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return the refusal for calls to the services of Quiesce, and None for health and reflection."""
+        """Return a rejecting handler for Quiesce's services, and None for health checks and reflection."""
         refused = handler_call_details.method.startswith("/quiesce.")
         # In gRPC's wire format a single message is a stream of one, so this handler fits every method.
         return grpc.stream_stream_rpc_method_handler(self._reject_call) if refused else None

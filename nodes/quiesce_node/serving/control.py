@@ -1,7 +1,9 @@
-"""Follows the lease that may drain this node, and carries out what the serving gate decides.
+"""Takes this node out of service and back in, by driving the serving gate (gate.py). Runs on the event loop.
 
-It also advances log time while a lease exists, and keeps leadership away from a drained node. A node that has
-diverged is drained without a lease. A node whose apply is stalled serves nothing until it has caught up.
+A node is drained while the replicated state contains a lease on it. This module turns lease changes into gate events,
+and executes the resulting effects. It also moves leadership away from a drained node, and advances log time so that
+leases expire. A diverged node is drained without a lease. A node whose applier has stalled serves no reads until it
+has caught up.
 """
 
 from __future__ import annotations
@@ -37,23 +39,23 @@ from quiesce_node.state import ReplicatedState
 from quiesce_node.state.leases import get_drained_node_id
 
 _POLL_INTERVAL_S = 0.1
-# While the node does not serve, clients or a restore may wait for it.
+# Kept short, because clients or a restore may be waiting for the node to start serving.
 _CATCH_UP_PAUSE_S = 0.02
 _ADVANCE_S = 1.0
 _MIN_ADVANCE_S = 0.02
 _LEADERSHIP_TRANSFER_INTERVAL_S = 0.5
 _CONSENSUS_TIMEOUT_S = 2.0
-# Stands for the epoch of a lease while this node is drained because it has diverged.
+# A placeholder lease epoch, used while this node is drained because it has diverged.
 _DIVERGED_EPOCH = -1
 _DIVERGED_REASON = "it has diverged from the other replicas: see `quiesce status`"
 _log = structlog.get_logger("serving")
 
 
 class ServingControl:
-    """Follows the lease in the applied state. `run` must run as long as the node.
+    """Keeps the serving gate in sync with the applied lease. `run` must keep running for the lifetime of the node.
 
     Args:
-        set_health: called with whether clients may use this node.
+        set_health: updates the health status, which tells clients whether to use this node.
         on_soft_drain: called when a backup has drained this node.
     """
 
@@ -68,6 +70,7 @@ class ServingControl:
         set_health: Callable[[bool], Awaitable[None]],
         on_soft_drain: Callable[[], None] = lambda: None,
     ) -> None:
+        """Set up the controller that takes this node out of service, for example during a drain, and brings it back."""
         self.lease: node_pb2.ReplicaLease | None = None
         self._node_id = consensus.node_id
         self._gate = calls.gate
@@ -79,22 +82,22 @@ class ServingControl:
         self._set_health = set_health
         self._on_soft_drain = on_soft_drain
         self._wake = asyncio.Event()
-        # Pulsed when another node is drained than before, and when this node stops.
+        # Briefly set when the drained node changes, and when this node stops.
         self._drain_changed = asyncio.Event()
         self._tasks: asyncio.TaskGroup
         self._catch_up_task: asyncio.Task[None] | None = None
+        # The epoch (id) of the lease that drains this node, or None if the node is not drained.
         self._epoch: int | None = None
         self._stall_detector = ApplyStallDetector()
+        # The reason why each component is blocking reads, or "" if it is not.
         self._obstacles: dict[str, str] = {}
 
     async def run(self) -> None:
-        """Follow the lease, advance log time and hand over leadership when necessary.
-
-        Ends only by cancellation or a bug.
-        """
+        """Watch the lease, advance log time and transfer leadership when necessary. Runs until cancelled."""
         loop = asyncio.get_running_loop()
 
         def wake_watcher(_: node_pb2.ReplicaLease | None) -> None:
+            # Called on the applier thread.
             loop.call_soon_threadsafe(self._wake.set)
 
         self._state.on_lease_changed = wake_watcher
@@ -107,7 +110,7 @@ class ServingControl:
             tasks.create_task(self._step_down_while_drained())
 
     async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
-        """Wait until the drained node is not `drained_node_id` (0: none), this node stops, or `timeout_s` is over."""
+        """Wait until the drained node differs from `drained_node_id` (0 for none), this node stops, or a timeout."""
         self.refresh_lease()
         if get_drained_node_id(self.lease) == drained_node_id and not self._gate.stopping:
             with contextlib.suppress(TimeoutError):
@@ -119,22 +122,23 @@ class ServingControl:
         self._drain_changed.clear()
 
     def suspend_until_caught_up(self, reason: str) -> None:
-        """Serve no reads until this node has caught up again."""
+        """Stop serving reads until this node has caught up again."""
         self._step_gate(FellBehind(reason))
 
     def set_obstacle(self, component: Literal["disk", "store"], obstacle: str) -> None:
-        """Serve no reads because of `obstacle`, even after catching up. An empty string removes the obstacle."""
+        """Stop serving reads, even after catching up, until this is called again with an empty `obstacle`."""
         self._obstacles[component] = obstacle
         if obstacle:
             self.suspend_until_caught_up(obstacle)
 
     def stop_serving(self) -> None:
-        """Refuse new reads for good, because the daemon is stopping."""
+        """Permanently reject new reads, because the daemon is stopping."""
         self._step_gate(Stopping())
         self._wake_drain_watchers()
         self._wake.set()
 
     async def _watch_lease(self) -> None:
+        """Update the gate and the health status, both periodically and whenever `_wake` is set."""
         reported_serving: bool | None = None
         while True:
             self.refresh_lease()
@@ -156,27 +160,30 @@ class ServingControl:
         applied_index = status.applied_index
         commit_index = status.commit_index
         if self._stall_detector.is_stalled(applied_index=applied_index, commit_index=commit_index, now_s=now_s):
-            self.suspend_until_caught_up(
-                f"it has applied nothing after log index {applied_index} for {APPLY_STALL_S} s"
-            )
+            self.suspend_until_caught_up(f"it has been stuck at log index {applied_index} for {APPLY_STALL_S} s")
 
     def refresh_lease(self) -> None:
-        """Read the lease from the applied state."""
+        """Read the lease from the applied state, and drain this node or return it to service if that has changed.
+
+        Each lease is identified by its epoch. A node that is marked as diverged is drained as if it had a lease.
+        """
         applied = self._state.store.state
         if get_drained_node_id(applied.lease) != get_drained_node_id(self.lease):
             self._wake_drain_watchers()
         self.lease = applied.lease
         self._proposals.clock.observe(applied.log_time_ms)
+
         own_lease = self.lease if get_drained_node_id(self.lease) == self._node_id else None
         epoch = own_lease.epoch if own_lease is not None else None
         if self._node_id in applied.diverged.named_at:
             epoch = _DIVERGED_EPOCH
         if epoch == self._epoch:
             return
+
         self._epoch = epoch
         self._leadership.update_election_priority()
         if epoch == _DIVERGED_EPOCH:
-            _log.error("this node serves no reads", reason=_DIVERGED_REASON)
+            _log.error("this node is not serving reads", reason=_DIVERGED_REASON)
             self._step_gate(LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON))
         elif own_lease is None:
             hit_failpoint("node.lease.ended")
@@ -213,6 +220,7 @@ class ServingControl:
                     self._catch_up_task = self._tasks.create_task(self._catch_up(self._gate.catch_up_attempt))
 
     async def _catch_up(self, attempt: int) -> None:
+        """Wait until no obstacle remains and a read barrier succeeds, then report `CaughtUp` to the gate."""
         while True:
             if any(self._obstacles.values()):
                 await asyncio.sleep(_POLL_INTERVAL_S)
@@ -223,30 +231,30 @@ class ServingControl:
                 _log.debug("not caught up yet", error=str(error))
                 await asyncio.sleep(_CATCH_UP_PAUSE_S)
             else:
-                # The entries that the node has caught up with may contain a lease.
+                # The newly applied entries may contain a lease.
                 self.refresh_lease()
                 self._step_gate(CaughtUp(attempt))
                 return
 
     async def _advance_log_time_periodically(self) -> None:
-        """Advance log time while a lease exists, because the lease must end even if there are no writes."""
+        """Advance log time while a lease exists, because the lease must expire even if there are no writes."""
         while True:
             if self.lease is not None and self._consensus.is_leader:
                 try:
                     await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
                 except QuiesceError as error:
-                    _log.info("log time was not advanced", error=str(error))
+                    _log.info("could not advance log time", error=str(error))
             await asyncio.sleep(self._compute_next_advance_delay_s())
 
     def _compute_next_advance_delay_s(self) -> float:
-        """Return the seconds until the next advance. A lease must end on time, not at the next regular advance."""
+        """Return the seconds until the next advance, shortened if necessary so that the lease expires on time."""
         if self.lease is None:
             return _ADVANCE_S
         remaining_s = (self.lease.expires_ms - self._proposals.clock.now_ms()) / 1000
         return min(_ADVANCE_S, max(_MIN_ADVANCE_S, remaining_s))
 
     async def _step_down_while_drained(self) -> None:
-        """If this node is drained and leads, hand over leadership as soon as another node can take it."""
+        """While this node is a drained leader, transfer leadership as soon as another node can take over."""
         while True:
             if self._epoch is not None:
                 await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)

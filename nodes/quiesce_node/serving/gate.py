@@ -1,14 +1,15 @@
-"""Decides when this node serves clients: a state machine that only returns its effects. See `control.py`.
+"""The state machine that decides when this node serves clients. It only returns effects, which `control.py` executes.
 
-    CATCHING_UP --caught up--> SERVING --lease taken--> DRAINING --nothing runs--> DRAINED --lease ended--> CATCHING_UP
+    CATCHING_UP --caught up--> SERVING --lease granted--> DRAINING --reads done--> DRAINED --lease ended--> CATCHING_UP
 
-A node that can no longer follow the log also changes from SERVING to CATCHING_UP. A node always returns to service
-through CATCHING_UP, so it never serves before it has the entries that it missed. The names of the states are those of
-`ServingState` in proto/quiesce/v1/node.proto.
+A node that can no longer follow the log also goes from SERVING to CATCHING_UP. A node always returns to service through
+CATCHING_UP, so it never serves before it has applied the entries that it missed. The states match `ServingState` in
+proto/quiesce/v1/node.proto.
 
-The state says where clients should send new calls: health checks pass only in SERVING. `ServingGate.admits_reads` says
-whether a read that arrives is answered. The two differ only because of a soft drain, the drain of a backup. It ends no
-read and refuses none, so the node is DRAINED at once. See docs/decisions/0091-a-backup-drains-softly.md.
+The state determines where clients should send new calls: health checks only pass in SERVING. `ServingGate.admits_reads`
+determines whether a read that does arrive is served. The two differ only because of soft drains, which backups use.
+A soft drain neither cancels nor rejects reads, so the node is DRAINED immediately. A hard drain rejects new reads, and
+cancels running reads after a grace period. See docs/decisions/0091-a-backup-drains-softly.md.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class GateState(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class LeaseGranted:
-    """This node is drained in the applied state, under the lease of `epoch`. A `soft` drain refuses no read."""
+    """The lease with this `epoch` now drains this node. A `soft` drain does not reject reads."""
 
     epoch: int
     reason: str
@@ -49,7 +50,7 @@ class LeaseEnded:
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp:
-    """A read barrier of catch-up number `attempt` has succeeded."""
+    """The read barrier for catch-up number `attempt` succeeded."""
 
     attempt: int
 
@@ -68,7 +69,7 @@ class Stopping:
 
 @dataclass(frozen=True, slots=True)
 class ServingTick:
-    """Time has passed."""
+    """A periodic event that lets the gate check its grace period."""
 
 
 ServingEvent = LeaseGranted | LeaseEnded | CaughtUp | FellBehind | Stopping | ServingTick
@@ -79,19 +80,19 @@ class ServingEffect(enum.Enum):
 
     STOP_SERVING = enum.auto()
     START_SERVING = enum.auto()
-    # The grace period of running reads is over: end them with a retryable error.
+    # The grace period has expired: cancel the running reads with a retryable error.
     CANCEL_READS = enum.auto()
-    # Repeat a read barrier until it succeeds. Then send CaughtUp(gate.attempt) to the gate.
+    # Retry a read barrier until it succeeds. Then send CaughtUp(gate.catch_up_attempt) to the gate.
     CATCH_UP = enum.auto()
 
 
 class ServingGate:
-    """Counts running reads, and decides whether another read may begin. It starts in catch-up number 1.
+    """Counts running reads, and decides whether a new read may begin. It starts in CATCHING_UP, with attempt 1.
 
     Args:
         clock_ms: returns Unix milliseconds, for the list of state changes.
         monotonic: returns seconds, for the grace period of running reads.
-        grace_s: how long running reads may continue when the node is stopped, or drained but not softly.
+        grace_s: how long running reads may continue during a shutdown or a hard drain.
     """
 
     def __init__(self, *, clock_ms: Callable[[], int], monotonic: Callable[[], float], grace_s: float) -> None:
@@ -124,13 +125,13 @@ class ServingGate:
         return True
 
     def end_read(self) -> None:
-        """Count the end of a read."""
+        """Record that a read has finished, which may complete a drain."""
         self.running_reads -= 1
         if self.state is GateState.DRAINING:
             self._finish_drain_if_idle()
 
     def step(self, event: ServingEvent) -> list[ServingEffect]:
-        """Process an event. Return what the daemon must do, in this order."""
+        """Process an event, and return the effects that the daemon must execute, in order."""
         match event:
             case Stopping():
                 return self._handle_stopping()
@@ -173,11 +174,11 @@ class ServingGate:
         return [ServingEffect.CATCH_UP]
 
     def _handle_caught_up(self, attempt: int) -> list[ServingEffect]:
-        # This is the answer to an earlier catch-up. The node has been drained since, so it may have missed entries
-        # again.
+        # Ignore a stale attempt. The node was drained or fell behind after it began, so it may have missed entries.
         if attempt != self.catch_up_attempt:
             return []
-        if self.stopping or (self.epoch is not None and not self._soft):
+        is_hard_drained = self.epoch is not None and not self._soft
+        if self.stopping or is_hard_drained:
             return []
         self.admits_reads = True
         if self.state is not GateState.CATCHING_UP:
@@ -231,17 +232,19 @@ class ServingGate:
 
 
 class ApplyStallDetector:
-    """Notices that the apply makes no progress, although there are committed entries."""
+    """Detects that the applier is making no progress even though committed entries are waiting."""
 
     def __init__(self) -> None:
-        # The applied index at which entries were waiting, and since when. None: nothing waited at the last look.
-        self._waiting: tuple[int, float] | None = None
+        # The applied index at the last check, or None if no entries were waiting.
+        self._waiting_at_index: int | None = None
+        self._waiting_since_s = 0.0
 
     def is_stalled(self, *, applied_index: int, commit_index: int, now_s: float) -> bool:
-        """Take a look, and return whether entries have waited at the same index for APPLY_STALL_S."""
+        """Record the current indexes, and return whether the applier has been stuck at one index for APPLY_STALL_S."""
         if applied_index >= commit_index:
-            self._waiting = None
+            self._waiting_at_index = None
             return False
-        if self._waiting is None or self._waiting[0] != applied_index:
-            self._waiting = applied_index, now_s
-        return now_s - self._waiting[1] >= APPLY_STALL_S
+        if self._waiting_at_index != applied_index:
+            self._waiting_at_index = applied_index
+            self._waiting_since_s = now_s
+        return now_s - self._waiting_since_s >= APPLY_STALL_S

@@ -1,7 +1,7 @@
 """Decides which node should lead. Every leadership transfer begins here.
 
-A leader with a handicap steps down only for a node with a smaller handicap. Because all nodes use the same order,
-leadership cannot pass back and forth between two of them.
+A handicap is a reason why a node should not lead, such as a full disk or a drain. A leader only steps down in favor of
+a node with a smaller handicap. All nodes rank handicaps the same way, so leadership cannot flap between two nodes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from quiesce_node.state.leases import get_drained_node_id
 # raft-rs: a voter rejects a candidate with a lower priority, unless the candidate's log is longer.
 _PRIORITY = 0
 _LOW_PRIORITY = -1
-# Smaller latencies and smaller differences are not worth a change of leader.
+# A latency below _MIN_SLOW_MS, or less than _SLOW_FACTOR times another node's, is not worth a leader change.
 _MIN_SLOW_MS = 25
 _SLOW_FACTOR = 5
 _log = structlog.get_logger("leadership")
@@ -41,7 +41,7 @@ def is_much_slower(fsync_ms: float, other_fsync_ms: float) -> bool:
 
 
 class NodeLeadership:
-    """The members as a leader sees them, and the choice of its successor."""
+    """Provides the leader's view of the members, and chooses the target of a leadership transfer."""
 
     def __init__(self, consensus: Consensus, state: ReplicatedState) -> None:
         self._consensus = consensus
@@ -59,7 +59,7 @@ class NodeLeadership:
         return {node_id: peer for node_id, peer in self.get_member_progress().items() if not peer.learner}
 
     def get_voters_as_leader(self) -> dict[int, PeerProgress]:
-        """Return the voters as this leader sees them.
+        """Check that this node is the leader, and return each voter's progress.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader.
@@ -69,29 +69,32 @@ class NodeLeadership:
         raise self._consensus.build_not_leader_error()
 
     def update_election_priority(self) -> None:
-        """Let this node win an election only if it has no handicap, or if no other node can. Call it after a change."""
+        """Lower this node's election priority while it has a handicap. Call this whenever the handicap changes."""
         self._consensus.set_priority(_LOW_PRIORITY if self._get_handicap(self._consensus.node_id) else _PRIORITY)
 
     async def hand_over(self, timeout_s: float, *, below: Handicap = Handicap.DIVERGED, leaving: bool = False) -> int:
-        """Transfer leadership to a voter that answers and whose handicap is less than `below`. Return the new leader.
+        """Transfer leadership to a reachable voter whose handicap is less than `below`. Return the new leader's id.
 
-        The smallest handicap wins, then the longest log.
+        The voter with the smallest handicap is preferred, then the one with the longest log, then the lowest id.
 
         Raises:
             ClusterDegraded: no other node can become the leader.
             The errors of `Consensus.transfer_leadership`, which also explains `leaving`.
         """
-        candidates = [
-            (handicap, -voter.match, node_id)
-            for node_id, voter in self.get_voters_as_leader().items()
-            if voter.active and node_id != self._consensus.node_id and (handicap := self._get_handicap(node_id)) < below
-        ]
+        voters = self.get_voters_as_leader()
+        handicaps = {
+            node_id: self._get_handicap(node_id)
+            for node_id, voter in voters.items()
+            if voter.active and node_id != self._consensus.node_id
+        }
+        candidates = [node_id for node_id, handicap in handicaps.items() if handicap < below]
         if not candidates:
-            raise ClusterDegraded(detail="no other node is available as the leader")
-        return await self._consensus.transfer_leadership(min(candidates)[2], timeout_s=timeout_s, leaving=leaving)
+            raise ClusterDegraded(detail="no other node can take over as the leader")
+        target_id = min(candidates, key=lambda node_id: (handicaps[node_id], -voters[node_id].match, node_id))
+        return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s, leaving=leaving)
 
     async def hand_over_to(self, target_id: int, timeout_s: float) -> int:
-        """Transfer leadership to the node that an operator has named; 0: to any that serves. Return the new leader.
+        """Transfer leadership to `target_id`, or to any serving node if it is 0. Return the new leader's id.
 
         Raises:
             InvalidRequest: the node is drained or has diverged.
@@ -105,9 +108,9 @@ class NodeLeadership:
         return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s)
 
     async def step_down(self, timeout_s: float, *, leaving: bool = False) -> None:
-        """Hand over leadership if this node leads and another has a smaller handicap. A failure is only logged.
+        """If this node leads, transfer leadership to a node with a smaller handicap. A failure is only logged.
 
-        A node that is `leaving` accepts every successor that has not diverged.
+        A node that is `leaving` (shutting down) accepts any successor that has not diverged.
         """
         if not self._consensus.is_leader:
             return
@@ -120,6 +123,7 @@ class NodeLeadership:
             _log.warning("leadership transfer failed", error=str(error))
 
     def _get_handicap(self, node_id: int) -> Handicap:
+        """Return the strongest known reason why a node should not lead."""
         applied = self._state.store.state
         peers = self._consensus.peers
         progress = self._consensus.get_status().peers.get(node_id)
@@ -127,12 +131,13 @@ class NodeLeadership:
             return Handicap.DIVERGED
         if node_id == get_drained_node_id(applied.lease):
             return Handicap.DRAINED
+
         disk = peers.disk_state if node_id == self._consensus.node_id else peers.get_voter_disk_states().get(node_id)
         if disk is None:
             return Handicap.NONE
         if disk.disk_full:
             return Handicap.DISK_FULL
-        # A follower compares itself only with its leader. If both are slow, the follower does not know that it is.
+        # A follower only compares itself with its leader, so it does not report a slow disk if both are slow.
         own_disk = peers.disk_state
         is_equally_slow = own_disk.disk_slow and not is_much_slower(own_disk.fsync_ms, disk.fsync_ms)
         return Handicap.DISK_SLOW if disk.disk_slow or is_equally_slow else Handicap.NONE

@@ -1,12 +1,12 @@
-"""Counts the time of the apply against its user, and delays that user's next proposals. See docs/decisions/0127.
+"""Shares the applier fairly between users, by delaying the proposals of heavy users. See docs/decisions/0127.
 
-One thread applies the commands of all users. A user who keeps it busy gets into debt, but only while that harms others:
-another user proposes too, or the apply is behind. The debt is paid by waiting. Commands that control the cluster never
-come here.
+A single thread applies the commands of all users. A user who keeps it busy runs up a *debt*, but only under
+contention: when another user is also proposing, or the applier has fallen behind. The user pays off the debt by
+waiting. Delayed proposals queue on a per-user lock, called the user's *turn*. Commands that control the cluster are
+never paced.
 
-While a state transfer limits the writes of the cluster, the bytes of a proposal are a debt, too. All users with such a
-debt get equal parts of the limit. With one queue for all, a flood from one user would get the writes of the others
-refused.
+While a state transfer limits the cluster's write rate, proposed bytes count as debt too, and all users with such debt
+get equal shares of the limit. With a single shared queue, one user's flood would get the other users' writes rejected.
 """
 
 from __future__ import annotations
@@ -27,35 +27,36 @@ from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 
 Result = TypeVar("Result")
 
-# The part of the apply's time that all users in debt get together. The rest also lets followers catch up.
+# The fraction of the applier's time that all users in debt share. The remainder also lets followers catch up.
 _SHARE = 0.5
-# A debt of this many seconds causes no delay. A debt above the maximum is forgiven.
+# A debt of up to this many seconds causes no delay.
 _BURST_S = 0.5
+# Debt beyond this limit is forgiven.
 _MAX_DEBT_S = 10.0
-# The apply is behind if an outcome takes longer.
+# The applier is considered behind if an outcome takes longer than this.
 _BEHIND_S = 2.0
-# A proposal of another user, or a late outcome, makes the work count for this long.
+# Contention lasts this long after another user's proposal, or after a late outcome.
 _CONTENTION_S = 10.0
-# How long the leader waits for an outcome that it needs even if the caller has left.
+# How long the leader keeps waiting for an outcome that it needs even after the caller has given up.
 MAX_OUTCOME_WAIT_S = 600.0
-# The proposals of one user that wait. The limits of the log do not cover them yet.
+# The maximum total size of one user's delayed proposals, which the Raft log's limits do not cover yet.
 _MAX_WAITING_BYTES = 16 * MEBIBYTE
-# A delay may become shorter, because the write limit ends, or another user has paid. So it is computed again.
+# A delay is recomputed this often, because it shrinks if the write limit is lifted or another user pays off a debt.
 _MAX_SLEEP_S = 0.25
 _RETRY_MS = 500
 
 
 @dataclass(slots=True)
 class _ApplyAccount:
-    """What one user owes. Times are those of the event loop."""
+    """One user's debt. Timestamps use the event loop's clock."""
 
     user: str
-    # The user's seconds of the apply that are accounted for, and when that was done.
+    # The user's total apply time as of the last charge, and the time of that charge.
     charged_s: float = 0.0
     charged_at_s: float = -math.inf
-    # When the debt will be paid.
+    # When the debt will be paid off.
     paid_at_s: float = -math.inf
-    # When an outcome of this user was late.
+    # The last time that one of this user's outcomes was late.
     behind_at_s: float = -math.inf
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     waiting_bytes: int = 0
@@ -65,71 +66,90 @@ class _ApplyAccount:
 
 
 class ProposalPacer:
-    """Decides when the proposal of a user goes into the log. All methods must run on the event loop.
+    """Decides when a user's proposal may enter the log. All methods must run on the event loop.
 
     Args:
-        apply_seconds: the time that the apply has needed for each user so far. The applier's thread updates it.
-        get_write_limit: returns the bytes per second for the proposals of all users together. Infinity: no limit.
+        apply_seconds: the total time spent applying each user's commands. The applier thread updates it.
+        get_write_limit: returns the combined limit for all users in bytes per second, or infinity if there is none.
     """
 
     def __init__(self, apply_seconds: Mapping[str, float], get_write_limit: Callable[[], float]) -> None:
         self._apply_seconds = apply_seconds
         self._get_write_limit = get_write_limit
-        # By user: the proposed bytes that were not yet within the write limit, at the time `_bytes_paid_at_s`.
+        # The bytes that each user has proposed in excess of the write limit, as of `_bytes_paid_at_s`.
         self._unpaid_bytes: dict[str, float] = {}
         self._bytes_paid_at_s = -math.inf
         self._accounts: dict[str, _ApplyAccount] = {}
-        # The user and the time of the latest proposal, and the time of the latest one of any other user.
+        # The user and time of the latest proposal.
         self._last_user = ""
-        self._last_at_s = -math.inf
-        self._other_at_s = -math.inf
+        self._last_proposed_at_s = -math.inf
+        # The time of the latest proposal by any user other than `_last_user`.
+        self._other_user_proposed_at_s = -math.inf
 
     async def propose(
         self, user: str, propose: Callable[[float], Awaitable[Result]], *, size: int, timeout_s: float, alone: bool
     ) -> Result:
-        """Call `propose` with its timeout in seconds, as soon as it is the user's turn.
+        """Call `propose`, after a delay if `user` has used more than a fair share of the applier (is in debt).
+
+        One thread applies the commands of all users, so a heavy user could starve the others. Delayed proposals queue
+        on a per-user lock, `account.turn`.
 
         Args:
-            user: who asks. Empty: the cluster has no users.
-            propose: puts the command into the log, and waits for its outcome.
-            size: the bytes of the command in the log.
-            timeout_s: the time for the delay and the outcome together.
-            alone: the command has no `work_limit`. So the user's next proposal waits for its outcome.
+            user: the caller's name, or "" if the cluster has no users.
+            propose: appends the command to the log and waits for its outcome. It receives a timeout in seconds.
+            size: the command's size in the log, in bytes.
+            timeout_s: covers both the delay and the wait for the outcome.
+            alone: the command's cost is not bounded by a `work_limit`, so the user's next proposal must wait for it.
 
         Raises:
             UserThrottled: the delay would be too long. Nothing was proposed.
         """
         clock = asyncio.get_running_loop().time
         now_s = clock()
+        # Track when a different user last proposed, to detect contention for the applier.
         if user != self._last_user:
-            self._last_user, self._other_at_s = user, self._last_at_s
-        self._last_at_s = now_s
+            self._last_user = user
+            self._other_user_proposed_at_s = self._last_proposed_at_s
+        self._last_proposed_at_s = now_s
+
         account = self._accounts.get(user) or self._accounts.setdefault(user, _ApplyAccount(user))
         if now_s - account.charged_at_s > _CONTENTION_S and not account.turn.locked():
-            # Older work is forgiven. Another leader may have accounted for it.
+            # Forgive older work, because another leader may have charged for it already.
             account.charged_s = self._apply_seconds.get(user, 0.0)
             account.charged_at_s = now_s
-        if not (alone or account.turn.locked() or self._compute_delay_s(account, now_s)):
+
+        must_queue = alone or account.turn.locked() or self._compute_delay_s(account, now_s) > 0
+        if not must_queue:
             return await self._propose_and_charge(account, propose, size, timeout_s)
+
         was_in_debt = await self._wait_for_turn(account, size, min(timeout_s / 2, APPLY_DELAY_S))
         remaining_s = now_s + timeout_s - clock()
-        # The first proposal after a debt goes alone, too. If it is cheap, all others follow together.
-        if not (alone or was_in_debt):
+        # The first proposal after a delay also runs alone. If it turns out to be cheap, the rest follow together.
+        must_run_alone = alone or was_in_debt
+        if not must_run_alone:
             account.turn.release()
             return await self._propose_and_charge(account, propose, size, remaining_s)
-        # The turn ends with the work, not with the call: the caller may leave at once.
+
+        # Hold the lock until the proposal completes, even if the caller times out or disconnects first.
         work = asyncio.ensure_future(self._propose_and_charge(account, propose, size, MAX_OUTCOME_WAIT_S))
         work.add_done_callback(lambda _: account.turn.release())
         await wait_for_proposal(work, remaining_s)
         return work.result()
 
     async def _wait_for_turn(self, account: _ApplyAccount, size: int, max_delay_s: float) -> bool:
-        """Acquire the turn of an account, and wait until its debt is small. Return whether it was large."""
+        """Acquire the user's `turn` lock, then sleep while the user is in debt. Return whether it had to sleep.
+
+        A user is in debt after using more than a fair share of the applier. `size` is the proposal's size in bytes.
+        On success, the caller must release the lock.
+
+        Raises:
+            UserThrottled: the wait exceeded `max_delay_s`, or the user already has too many bytes queued.
+        """
         clock = asyncio.get_running_loop().time
         started_s = clock()
         was_in_debt = False
         if account.waiting_bytes >= _MAX_WAITING_BYTES:
-            raise _count_refusal(account)
+            raise _count_and_build_refusal(account)
         account.waiting_bytes += size
         try:
             async with asyncio.timeout(max_delay_s):
@@ -142,7 +162,7 @@ class ProposalPacer:
                     account.turn.release()
                     raise
         except TimeoutError:
-            raise _count_refusal(account) from None
+            raise _count_and_build_refusal(account) from None
         finally:
             account.waiting_bytes -= size
             account.delayed_s += clock() - started_s
@@ -151,20 +171,23 @@ class ProposalPacer:
     async def _propose_and_charge(
         self, account: _ApplyAccount, propose: Callable[[float], Awaitable[Result]], size: int, timeout_s: float
     ) -> Result:
+        """Call `propose`, and charge the user for the proposal's bytes and apply time."""
         clock = asyncio.get_running_loop().time
         started_s = clock()
-        # A proposal waits for the earlier bytes of its user, not for its own. So none is too large.
+        # A proposal's bytes only delay the user's later proposals, so no proposal is too large for the write limit.
         if self._pay_bytes(started_s) < math.inf:
             self._unpaid_bytes[account.user] = self._unpaid_bytes.get(account.user, 0) + size
         try:
             return await propose(timeout_s)
         finally:
-            if (now_s := clock()) - started_s > _BEHIND_S:
+            now_s = clock()
+            if now_s - started_s > _BEHIND_S:
                 account.behind_at_s = now_s
             self._charge(account, now_s)
 
     def _compute_delay_s(self, account: _ApplyAccount, now_s: float) -> float:
-        # The work of callers who have left is charged here.
+        """Return how long the user's next proposal must wait, based on the larger of its time debt and byte debt."""
+        # This also charges for proposals that were applied after their callers gave up.
         self._charge(account, now_s)
         write_debt_s = 0.0
         if account.user in self._unpaid_bytes:
@@ -173,14 +196,14 @@ class ProposalPacer:
         return max(0.0, account.paid_at_s - _BURST_S - now_s, write_debt_s - _BURST_S)
 
     def _pay_bytes(self, now_s: float) -> float:
-        """Share the bytes that the write limit has allowed since the last call between the users. Return the limit."""
+        """Reduce the users' byte debts by what the write limit has allowed since the last call. Return the limit."""
         limit = self._get_write_limit()
         if limit == math.inf:
             self._unpaid_bytes.clear()
             return limit
         allowed_bytes = (now_s - self._bytes_paid_at_s) * limit
         self._bytes_paid_at_s = now_s
-        # The smallest debt is first. What its user does not need goes to the others (max-min fairness).
+        # Pay the smallest debts first, so that any unused share goes to the remaining users (max-min fairness).
         debts = sorted(self._unpaid_bytes.items(), key=itemgetter(1))
         self._unpaid_bytes = {}
         for number, (user, debt_bytes) in enumerate(debts):
@@ -191,32 +214,37 @@ class ProposalPacer:
         return limit
 
     def _charge(self, account: _ApplyAccount, now_s: float) -> None:
-        """Add the user's latest work to the debt, if it has harmed others."""
+        """Add the user's apply time since the last charge to the debt, but only under contention."""
         total_s = self._apply_seconds.get(account.user, 0.0)
         work_s = total_s - account.charged_s
         account.charged_s = total_s
         account.charged_at_s = now_s
-        other_at_s = self._other_at_s if account.user == self._last_user else self._last_at_s
+        other_at_s = self._other_user_proposed_at_s if account.user == self._last_user else self._last_proposed_at_s
         if not work_s or now_s - max(other_at_s, account.behind_at_s) > _CONTENTION_S:
             return
-        # The time of the work itself pays a part of the debt.
+
+        # The time that passed while the work was running already counts toward the debt.
         paid_at_s = max(account.paid_at_s, now_s - work_s) + work_s / _SHARE
         if paid_at_s > now_s + _BURST_S:
+            # All users in debt split one share, so each additional debtor lengthens the wait.
             other_debtors = sum(other.paid_at_s > now_s for other in self._accounts.values() if other is not account)
             paid_at_s += other_debtors * work_s / _SHARE
         account.paid_at_s = min(paid_at_s, now_s + _MAX_DEBT_S)
 
     def build_metrics(self) -> list[Metric]:
-        """Return the work and the delays of each user."""
-        work, delays, refusals = (
-            CounterMetricFamily(f"quiesce_apply_{name}", help_text, labels=["user"])
-            for name, help_text in (
-                ("seconds", "Time in which the node applied the commands of a user."),
-                ("delay_seconds", "Time for which the leader delayed the proposals of a user, added up."),
-                ("refusals", "Proposals of a user that the leader refused, because their delay was too long."),
-            )
+        """Return the per-user counters for apply time, delays and rejected proposals."""
+        work = CounterMetricFamily("quiesce_apply_seconds", "Time spent applying a user's commands.", labels=["user"])
+        delays = CounterMetricFamily(
+            "quiesce_apply_delay_seconds",
+            "Total time for which the leader delayed a user's proposals.",
+            labels=["user"],
         )
-        # The copy is atomic.
+        refusals = CounterMetricFamily(
+            "quiesce_apply_refusals",
+            "Number of a user's proposals that the leader rejected because the delay was too long.",
+            labels=["user"],
+        )
+        # Iterate over an atomic copy, because the applier thread updates the mapping.
         for user, seconds in dict(self._apply_seconds).items():
             account = self._accounts.get(user) or _ApplyAccount(user)
             work.add_metric([user], seconds)
@@ -225,18 +253,18 @@ class ProposalPacer:
         return [work, delays, refusals]
 
 
-def _count_refusal(account: _ApplyAccount) -> ServerOverloaded:
+def _count_and_build_refusal(account: _ApplyAccount) -> ServerOverloaded:
     account.refusals += 1
     return reasons.user_throttled(retry_ms=_RETRY_MS)
 
 
 async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) -> None:
-    """Wait until a proposal has ended. It continues after a timeout, and if the caller is cancelled.
+    """Wait until a proposal completes. It keeps running even if this call times out or is cancelled.
 
     Raises:
-        DeadlineExceeded: it has not ended within `timeout_s` seconds.
+        DeadlineExceeded: the proposal did not complete within `timeout_s` seconds.
     """
-    # Each retry of a client waits again, and must not add another callback.
+    # Every client retry waits on the same proposal, so avoid accumulating callbacks.
     proposal.remove_done_callback(_retrieve_error)
     proposal.add_done_callback(_retrieve_error)
     await asyncio.wait({proposal}, timeout=timeout_s)
@@ -245,6 +273,6 @@ async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) 
 
 
 def _retrieve_error(proposal: asyncio.Future[Result]) -> None:
-    """Keep asyncio from logging the error of a proposal whose caller has left."""
+    """Keep asyncio from logging the exception of an abandoned proposal as never retrieved."""
     if not proposal.cancelled():
         proposal.exception()

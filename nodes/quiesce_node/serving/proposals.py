@@ -1,9 +1,12 @@
-"""Turns a request into a command in the log, and returns its result.
+"""Turns a request into a command in the Raft log, and returns its outcome. Runs on the event loop.
 
-The time in a command comes from a clock that follows the clocks of a majority, and never stops or goes back. A lease
-ends in log time. If all clocks are set back by an hour, log time must still advance. Otherwise the lease of a dead
-owner would last an hour longer. So this clock continues from the latest time it has seen, at the pace of the monotonic
-clock. See docs/decisions/0013-log-time.md.
+`Proposer` stamps each command with the user and the log time, waits if that user is being throttled (pacing.py), checks
+for disk space (disk/free_space.py), and passes the command to `Consensus`, which hands it to the Raft thread.
+
+Log time follows the clocks of a majority of the voters, but never stops or goes backwards. Leases expire in log time,
+so it must keep advancing even if all clocks jump back an hour. Otherwise, a dead owner's lease would last an hour
+longer. `LogClock` therefore continues from the latest time it has seen, at the pace of the monotonic clock.
+See docs/decisions/0013-log-time.md.
 """
 
 from __future__ import annotations
@@ -27,49 +30,50 @@ from quiesce_node.levels import set_and_check_level
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
 
-# The clocks of the majority are asked this often. In between, the log clock continues by itself.
+# How often the log clock is synchronized with the majority's clocks. In between, it advances on its own.
 _CLOCK_SYNC_INTERVAL_S = 0.05
-# If log time is less far ahead of the clocks, it counts as calendar time.
+# If log time is ahead of the wall clocks by less than this, the two are treated as equal.
 _MIN_CLOCK_LEAD_MS = 250
-# Commands that make the store grow. Those that are in neither set work on any disk: leases end, nodes are replaced, and
-# dropping a database frees space.
+# Commands that make the store grow. Commands that are neither here nor in _BACKUP_COMMANDS skip the free space check,
+# so that even on a full disk, leases can expire, nodes can be replaced and databases can be dropped.
 _SPACE_CONSUMING_COMMANDS = frozenset(
     {"create_database", "alter_schema", "build_index", "publish_database", "set_key_owners", "apply_changes"}
 )
-# The commands of users that can keep the apply busy, besides writes. All others control the cluster, and never wait.
+# User commands, other than writes, that can keep the applier busy. All others control the cluster and are not paced.
 _PACED_COMMANDS = frozenset(
     {
         "create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered",
         "apply_changes",
     }
 )  # fmt: skip
-# About what the log needs for a write, beside the request. For a small write, this is most of it.
+# The approximate log overhead per write. For a small write, it is larger than the request itself.
 _COMMAND_HEADER_BYTES = 64
-# What a backup needs. These commands may use the reserve.
+# The commands that a backup needs. They may use the disk's reserve.
 _BACKUP_COMMANDS = frozenset({"open_session", "acquire_lease", "checkpoint"})
 
 
 class WriteId(NamedTuple):
-    """Identifies a write in all its attempts."""
+    """Identifies a write across retries."""
 
     session_id: int
     sequence: int
 
 
 class LogClock:
-    """Unix milliseconds for commands.
+    """Provides the log time for new commands, in Unix milliseconds. It never goes backwards.
 
     Args:
-        agreed_ms: returns the Unix milliseconds that the clocks of a majority have reached; 0: unknown.
-        monotonic: returns seconds.
+        agreed_ms: returns the Unix milliseconds that a majority's clocks have reached, or 0 if unknown.
+        monotonic: the local monotonic clock, in seconds.
     """
 
     def __init__(self, agreed_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
         self._agreed_ms = agreed_ms
         self._monotonic = monotonic
         self._observed_ms = 0
-        self._observed_at_s = self._synced_at_s = monotonic()
-        self._synced_at_s -= _CLOCK_SYNC_INTERVAL_S
+        self._observed_at_s = monotonic()
+        # Backdated, so that the first call to `now_ms` synchronizes.
+        self._synced_at_s = self._observed_at_s - _CLOCK_SYNC_INTERVAL_S
 
     def observe(self, log_time_ms: int) -> None:
         """Record a time that the log has reached, whichever node proposed it."""
@@ -88,15 +92,17 @@ class LogClock:
 
 
 class Proposer:
-    """Proposes commands with the time of the log clock. Writes and changes of databases wait for their user's turn.
+    """Timestamps and proposes commands. Writes and database changes are paced per user.
 
-    The daemon sets `admit_command` to the method of `FreeSpaceMonitor`, and `compute_work_limit` to that of the state.
+    Two hooks impose no limit until the daemon sets them during startup:
+
+    * `admit_command` becomes `FreeSpaceMonitor.admit_command`, which rejects commands that do not fit on the disk.
+      It cannot be a constructor argument, because the monitor depends on `ServingControl`, which needs this object.
+    * `compute_work_limit` becomes `ReplicatedState.compute_work_limit`, which bounds the apply work of a user's writes.
 
     Args:
-        consensus: the log.
-        clock: the log clock.
-        level: returns the level of the cluster.
-        apply_seconds: the time that the apply has needed for each user so far.
+        level: returns the cluster level.
+        apply_seconds: the total time spent applying each user's commands.
     """
 
     def __init__(
@@ -112,17 +118,17 @@ class Proposer:
         self._consensus = consensus
         self.clock = clock
         self._level = level
-        # Calendar time minus monotonic time, at the last command.
+        # Wall-clock time minus monotonic time, as of the last command. A change reveals a clock jump.
         self._clock_offset_ms: float | None = None
-        # The proposals with a `write_id` that have no outcome yet. The limits of the log bound their number and size.
+        # The pending proposals that have a `write_id`. The limits in `Consensus` bound their number and size.
         self._pending_writes: dict[WriteId, asyncio.Task[Sequence[peer_pb2.Outcome]]] = {}
 
     def calendar_ms(self) -> int:
-        """Return the Unix milliseconds that the clocks of a majority have reached. Unlike log time, it can go back."""
+        """Return the majority's wall-clock time in Unix milliseconds. Unlike log time, it can go backwards."""
         return self._consensus.peers.get_quorum_time_ms() or clock_ms()
 
     def check_accepts_writes(self) -> None:
-        """Check that this node leads and is not overloaded. What a full disk refuses depends on the command.
+        """Check that this node is the leader and is not overloaded. Disk space is checked later, for each command.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded: a write would be refused.
@@ -130,7 +136,7 @@ class Proposer:
         self._consensus.check_can_propose()
 
     def _check_level(self, command: peer_pb2.Command) -> None:
-        """Set the level of a command, and check that the cluster has it.
+        """Set the cluster level that a command requires, and check that the cluster has reached it.
 
         Raises:
             LevelTooLow: a member may be unable to apply the command.
@@ -141,21 +147,29 @@ class Proposer:
         except NotApplied as error:
             if not is_error(error, reasons.level_too_low):
                 raise
-            # Only the leader's level counts. A node that joins has the first level until it has received the state.
+            # Only the leader's level is reliable. A joining node is at the first level until it receives the state.
             self._consensus.check_can_propose()
             raise
 
     async def propose(self, *, timeout_s: float, frees_space: bool = False, **command: Any) -> peer_pb2.Outcome:
-        """Propose one command, named as in `Command`, and return its outcome. `frees_space`: it may use the reserve.
+        """Propose one command, wait until it is applied, and return its outcome.
+
+        Commands that need disk space are checked against the free space, and expensive user commands are paced.
+
+        Args:
+            timeout_s: covers both the pacing delay and the wait for the outcome.
+            frees_space: the command frees disk space, so it may use the reserve of a full disk.
+            command: the fields of the `Command` message, for example `drop_database=request`.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded, DiskFull: the command was not proposed.
-            LevelTooLow: it was not proposed, because a member may be unable to apply it.
-            DeadlineExceeded, OutcomeUnknown: the command may take effect.
-            QuiesceError: the state machine refused the command for this reason.
+            LevelTooLow: the command was not proposed, because a member may be unable to apply it.
+            DeadlineExceeded, OutcomeUnknown: the command may or may not take effect.
+            QuiesceError: the state machine rejected the command.
         """
         proposed = self._build_command(**command)
         self._check_level(proposed)
+
         is_for_system = SYSTEM in (proposed.create_database.name, proposed.alter_schema.database)
         may_use_reserve = frees_space or is_for_system or not _BACKUP_COMMANDS.isdisjoint(command)
         needs_space = (
@@ -164,13 +178,14 @@ class Proposer:
         size = proposed.ByteSize()
 
         async def propose_now(remaining_s: float) -> peer_pb2.Outcome:
+            # Refresh the timestamp, because the pacer may have delayed the command.
             proposed.time_ms = self.clock.now_ms()
             with self.admit_command(size, may_use_reserve) if needs_space else nullcontext():
                 return await self._consensus.propose(proposed, timeout_s=remaining_s)
 
         if is_for_system or _PACED_COMMANDS.isdisjoint(command):
             return raise_on_failure(await propose_now(timeout_s))
-        # The state counts no work of a user for these. Even the repetition of one copies a whole definition.
+        # These commands run alone because no work limit covers them. Even a repeated one copies a whole definition.
         return raise_on_failure(
             await self.pacer.propose(proposed.user, propose_now, size=size, timeout_s=timeout_s, alone=True)
         )
@@ -184,14 +199,21 @@ class Proposer:
         is_control: bool = False,
         write_id: WriteId | None = None,
     ) -> Sequence[peer_pb2.Outcome]:
-        """Propose independent writes, given as encoded WriteRequests. Return the outcome of each.
+        """Propose independent writes in one log entry, wait until they are applied, and return one outcome per write.
 
-        `may_use_reserve`: a full disk accepts them. `is_control`: the cluster needs them, so they count for no user.
-        With a `write_id`, `wait_for_write` finds the proposal, even after this call has timed out.
+        The pacer first delays the writes if their user is being throttled. A write that fails when it is applied is
+        reported in its outcome, and does not raise.
+
+        Args:
+            writes: the encoded WriteRequests.
+            timeout_s: covers both the pacing delay and the wait for the outcome.
+            may_use_reserve: accept the writes even on a full disk, using its reserve.
+            is_control: the cluster itself needs these writes, so they bypass pacing and the user's work limit.
+            write_id: lets a retry find the pending proposal through `wait_for_write`, even after this call times out.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded, DiskFull: nothing was proposed.
-            DeadlineExceeded, OutcomeUnknown: the writes may take effect.
+            DeadlineExceeded, OutcomeUnknown: the writes may or may not take effect.
         """
         header = self._build_command()
         size = sum(map(len, writes))
@@ -206,6 +228,7 @@ class Proposer:
         async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
             if write_id is None:
                 return await append_to_log(remaining_s)
+            # Use a separate task, which outlives this call and stays registered until the outcome is known.
             proposal = asyncio.create_task(append_to_log(MAX_OUTCOME_WAIT_S))
             self._pending_writes[write_id] = proposal
             proposal.add_done_callback(lambda _: self._pending_writes.pop(write_id, None))
@@ -221,33 +244,36 @@ class Proposer:
         """Wait until an earlier attempt of a write is applied or has failed, if this node has proposed one.
 
         Raises:
-            DeadlineExceeded: it is still pending.
+            DeadlineExceeded: the earlier attempt is still pending.
         """
         if (proposal := self._pending_writes.get(write_id)) is not None:
             await wait_for_proposal(proposal, timeout_s)
 
     def _build_command(self, **fields: Any) -> peer_pb2.Command:
-        """Return a command with the time, and with what the change log needs: the user, and the calendar time."""
+        """Build a command with the log time, plus the user and the wall-clock details that the change log needs."""
         command = peer_pb2.Command(time_ms=self.clock.now_ms(), **fields)
-        # Also while the change log is off: a command that is on its way may turn it on.
+        # Set these even while the change log is off, because an in-flight command may turn it on.
         if (caller := CALLER.get()) is not None:
             command.user = caller.on_behalf_of or caller.name
-        # Delayed messages make the other clocks look late. So this node's clock must agree that log time is ahead.
+
+        # Network delays make the peers' clocks appear behind, so the local clock must agree that log time is ahead.
         if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:
             lead_ms = command.time_ms - self.calendar_ms()
             command.clock_lead_ms = lead_ms if lead_ms > _MIN_CLOCK_LEAD_MS else 0
+
         offset_ms = command.time_ms - command.clock_lead_ms - 1000 * time.monotonic()
-        if abs(offset_ms - (self._clock_offset_ms or offset_ms)) > CLOCK_TOLERANCE_MS:
+        previous_offset_ms = self._clock_offset_ms or offset_ms
+        if abs(offset_ms - previous_offset_ms) > CLOCK_TOLERANCE_MS:
             command.clock_jumped = True
         self._clock_offset_ms = offset_ms
         return command
 
 
 def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
-    """Return an outcome that is no failure.
+    """Return `outcome`, or raise its error if it is a failure.
 
     Raises:
-        QuiesceError: the state machine refused the command for this reason.
+        QuiesceError: the state machine rejected the command.
     """
     if outcome.HasField("failure"):
         raise build_outcome_error(outcome)
@@ -255,5 +281,5 @@ def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
 
 
 def build_outcome_error(outcome: peer_pb2.Outcome) -> QuiesceError:
-    """Return the error of an outcome that is a failure."""
+    """Convert a failed outcome into the corresponding exception."""
     return reasons.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))

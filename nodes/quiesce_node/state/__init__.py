@@ -1,7 +1,7 @@
-"""The replicated state of a node: what applying an entry of the log does.
+"""The node's replicated state machine, which applies committed Raft log entries to the store.
 
-`ReplicatedState` gets the committed entries, and `commands.py` decides what each command does. All replicas must reach
-the same state, so nothing here may depend on the clock, on chance or on the node.
+`ReplicatedState` receives the entries. Each entry contains a list of commands, which `commands.py` dispatches. All
+replicas must reach the same state, so no result may depend on the clock, on randomness, or on the node that runs it.
 """
 
 from quiesce_node.state.replicated_state import ReplicatedState

@@ -1,7 +1,9 @@
-"""What only the state before a command can tell: the fields that a write changed, and what a schema change did.
+"""Summarizes changes for `quiesce history`: which fields a write updated, and what a schema change did.
 
-A change has no old values. To find them later, `quiesce history` would read all changes since the last snapshot.
-All replicas must store the same bytes, so other results or texts need a new cluster level.
+The summaries are computed when a command is applied, because they need the previous state. The change log stores no old
+values, so `quiesce history` would otherwise have to read every change since the last snapshot.
+
+All replicas must store identical bytes, so changing any result or string in this module requires a new cluster level.
 """
 
 from __future__ import annotations
@@ -27,10 +29,11 @@ from quiesce_node.store import keys
 
 _FIELD_CHARACTERS = 60
 _EDIT_CHARACTERS = 200
-# So many bytes of a long text take as much time as one value.
+# Decoding this many bytes of a long string takes about as long as decoding one JSON value.
 _BYTES_PER_VALUE = 256
-# The type codes of sets and bags, and of numbers that may have a fraction.
+# The type codes of sets and bags.
 _UNORDERED_CODES = frozenset("eng")
+# The type codes of float, double and decimal.
 _FRACTIONAL_CODES = frozenset("fdc")
 _FIELD_TYPES = "@fieldTypes"
 _IGNORED_KEYS = (_FIELD_TYPES, "@type", "@version")
@@ -39,28 +42,44 @@ _decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: WriteBudget) -> bytes:
-    """Return an encoded `Change` that has only `updated_fields`."""
+    """List the names of the fields that a write modified, by class, as an encoded `Change` with only `updated_fields`.
+
+    The names are found by comparing the old and new body of each updated document. Both the number of names and the
+    comparison work are limited, and a class is marked as incomplete if a limit is hit. The work is charged to `budget`.
+    """
     names_by_class: dict[str, set[str]] = {}
     incomplete_classes = set()
-    values_left = HISTORY_COMPARED_VALUES
+
+    # Vertices that only gained or lost links need no comparison, because their link changes list the fields.
     for cluster, name in _iterate_linked_fields(write_set.link_changes):
         class_name, _ = schema.cluster_labels[cluster]
         if not _add_name(names_by_class.setdefault(class_name, set()), name):
             incomplete_classes.add(class_name)
+
+    values_left = HISTORY_COMPARED_VALUES
     for key, old in write_set.previous.items():
-        if old is None or key in write_set.link_changes or (new := write_set.records.get(key)) is None:
+        if old is None or key in write_set.link_changes:
             continue
-        class_name, is_hidden = schema.cluster_labels[keys.RECORD.unpack(key)[1]]
+        new = write_set.records.get(key)
+        if new is None:
+            continue  # the record was deleted, or only read
+        _, cluster, _ = keys.RECORD.unpack(key)
+        class_name, is_hidden = schema.cluster_labels[cluster]
         if is_hidden or class_name in incomplete_classes:
             continue
-        (_, old_kind, old_body), (_, new_kind, new_body) = keys.split_record(old), keys.split_record(new)
+
+        _, old_kind, old_body = keys.split_record(old)
+        _, new_kind, new_body = keys.split_record(new)
         if old_kind == new_kind == RECORD_KIND_DOCUMENT and old_body != new_body:
             names = names_by_class.setdefault(class_name, set())
-            values = _count_values(old_body + new_body)
-            if is_affordable := values <= values_left:
-                values_left -= values
-            if not (is_affordable and _add_differing_fields(names, old_body, new_body)):
+            value_count = _count_values(old_body + new_body)
+            if value_count > values_left:
                 incomplete_classes.add(class_name)
+                continue
+            values_left -= value_count
+            if not _add_differing_fields(names, old_body, new_body):
+                incomplete_classes.add(class_name)
+
     budget.pay_for_comparison(HISTORY_COMPARED_VALUES - values_left)
     return b"".join(
         _encode_class(class_name, frozenset(names), class_name in incomplete_classes)
@@ -69,16 +88,17 @@ def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: W
 
 
 def _iterate_linked_fields(link_changes: dict[bytes, bytes]) -> Iterator[tuple[int, str]]:
-    """Yield the record cluster and the name of the edge fields that have gained or lost links."""
-    for cluster_key, record_keys in groupby(link_changes, itemgetter(slice(keys.CLUSTER.size))):
+    """Yield (record cluster, field name) for the edge fields that gained or lost links."""
+    get_cluster_key = itemgetter(slice(keys.CLUSTER.size))
+    for cluster_key, record_keys in groupby(link_changes, get_cluster_key):
         _, cluster = keys.CLUSTER.unpack(cluster_key)
-        # Joined messages are one message, which is decoded much faster than the thousands of a bulk load.
+        # Concatenated protobuf messages decode as one, which is much faster than decoding thousands in a bulk load.
         joined = LinkChange.FromString(b"".join(link_changes[key] for key in record_keys))
         for name in dict.fromkeys(links.name for links in joined.fields):
             yield cluster, name
 
 
-# An application repeats a few kinds of updates, and building the message takes longer than comparing small records.
+# Cached because applications repeat a few kinds of update, and encoding takes longer than comparing small records.
 @lru_cache(maxsize=256)
 def _encode_class(class_name: str, names: frozenset[str], is_incomplete: bool) -> bytes:
     fields = UpdatedFields(class_name=class_name, names=sorted(names), incomplete=is_incomplete)
@@ -86,12 +106,13 @@ def _encode_class(class_name: str, names: frozenset[str], is_incomplete: bool) -
 
 
 def _count_values(json: bytes) -> int:
-    """Estimate the work of decoding. Characters in strings count as well, because that is much faster."""
-    return len(json) - len(json.translate(None, b",[{")) + len(json) // _BYTES_PER_VALUE
+    """Estimate the cost of decoding JSON as a number of values. For speed, delimiters inside strings count too."""
+    delimiter_count = len(json) - len(json.translate(None, b",[{"))
+    return delimiter_count + len(json) // _BYTES_PER_VALUE
 
 
 def _add_name(names: set[str], name: str) -> bool:
-    """Add the name of a changed field. Return False if there are too many."""
+    """Add a field name to `names`, truncating it if needed. Return False if it was left out because the set is full."""
     name = name[:_FIELD_CHARACTERS]
     if len(names) < HISTORY_NAMES:
         names.add(name)
@@ -99,7 +120,7 @@ def _add_name(names: set[str], name: str) -> bool:
 
 
 def _add_differing_fields(names: set[str], old_body: bytes, new_body: bytes) -> bool:
-    """Add the fields that differ. Return False if there are too many, or if a body cannot be decoded."""
+    """Add the changed fields to `names`. Return False if there are too many, or if a body cannot be decoded."""
     try:
         return all(_add_name(names, name) for name in _find_differing_fields(old_body, new_body, names))
     except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError):
@@ -107,10 +128,10 @@ def _add_differing_fields(names: set[str], old_body: bytes, new_body: bytes) -> 
 
 
 def _find_differing_fields(old_body: bytes, new_body: bytes, known_names: set[str]) -> Iterator[str]:
-    """Yield the fields with different values, except for `known_names`.
+    """Yield the names of the fields that were added, removed or changed. Fields in `known_names` are skipped.
 
-    Different bytes alone prove nothing. A client encodes the whole record again, and may turn `1.0E3` into `1000.0`, or
-    list the items of a set in another order.
+    Different bytes do not prove that a value changed. Clients re-encode the entire record, and may turn `1.0E3` into
+    `1000.0` or reorder the items of a set.
     """
     old = _decode_fields(old_body)
     new = _decode_fields(new_body)
@@ -121,11 +142,14 @@ def _find_differing_fields(old_body: bytes, new_body: bytes, known_names: set[st
         if name not in old or name not in new:
             yield name
             continue
+
         old_value = _decode_value(old[name])
         new_value = _decode_value(new[name])
         if not isinstance(old_value, list | dict) and old_value != new_value:
             yield name
             continue
+
+        # These may be two encodings of the same value. That depends on the field's type, which is parsed on demand.
         if type_codes is None:
             type_codes = [_read_type_codes(_decode_value(side.get(_FIELD_TYPES, b"null")), side) for side in (old, new)]
         old_code, new_code = (codes.get(name) for codes in type_codes)
@@ -138,7 +162,7 @@ def _read_type_codes(field_types: object, fields: Mapping[str, object]) -> dict[
 
 
 def _normalize_value(value: Any, type_code: str | None = None) -> tuple[str, Any]:
-    """Return a form that is equal for all spellings of a value. It begins with the type, so that it can be sorted."""
+    """Return a canonical form that is equal for all encodings of a value. The leading type name makes it sortable."""
     if type(value) is list:
         items = list(map(_normalize_value, value))
         return "list", sorted(items) if type_code in _UNORDERED_CODES else items
@@ -152,7 +176,10 @@ def _normalize_value(value: Any, type_code: str | None = None) -> tuple[str, Any
 
 
 def moves_records_between_classes(old: CompiledSchema, new: CompiledSchema) -> bool:
-    """Return whether the scan of a class, which includes its sub-classes, may gain or lose existing records."""
+    """Return whether a schema change may add existing records to a class scan, or remove them from it.
+
+    A scan includes subclasses, so this also happens when the superclasses of a class change.
+    """
     has_other_owner = any(
         new.cluster_labels.get(cluster, label) != label for cluster, label in old.cluster_labels.items()
     )
@@ -163,30 +190,42 @@ def moves_records_between_classes(old: CompiledSchema, new: CompiledSchema) -> b
 
 
 def list_schema_edits(old: CompiledSchema, new: CompiledSchema) -> list[str]:
-    """Return the texts for `DefinitionChange.edits`."""
+    """Describe a schema change for `DefinitionChange.edits`. If there are too many edits, the list ends with "…"."""
     edits = (edit[:_EDIT_CHARACTERS] for edit in _iterate_edits(old, new))
-    return [*islice(edits, HISTORY_NAMES), *(["…"] if any(edits) else [])]
+    listed_edits = list(islice(edits, HISTORY_NAMES))
+    if next(edits, None) is not None:
+        listed_edits.append("…")
+    return listed_edits
 
 
 def _iterate_edits(old: CompiledSchema, new: CompiledSchema) -> Iterator[str]:
+    """Yield a short description, such as "drop property Item.price", of each difference between two schemas."""
     yield from _compare_definitions("class ", old.definition.classes, new.definition.classes)
     for name, definition in old.classes.items():
-        if (altered := new.classes.get(name, definition)) != definition:
+        altered = new.classes.get(name, definition)
+        if altered != definition:
             yield from _compare_definitions(f"property {definition.name}.", definition.properties, altered.properties)
     yield from _compare_definitions("index ", old.definition.indexes, new.definition.indexes)
-    for cluster in sorted(old.clusters.keys() | new.clusters.keys()):
-        before, after = (_get_visible_cluster_name(schema, cluster) for schema in (old, new))
-        owner = old.owners.get(cluster) or new.owners.get(cluster)
-        if before and after and before != after:
-            yield f"rename record cluster {before} to {after}"
-        # A record cluster that comes or goes with its class needs no text of its own.
-        elif before != after and (
-            owner is None or all(to_lower_case(owner.name) in side.classes for side in (old, new))
-        ):
-            yield f"drop record cluster {before}" if before else f"create record cluster {after}"
+    yield from _compare_record_clusters(old, new)
     for section in sorted({*old.definition.preserved, *new.definition.preserved}):
         if old.definition.preserved.get(section) != new.definition.preserved.get(section):
             yield f"alter database ({section})"
+
+
+def _compare_record_clusters(old: CompiledSchema, new: CompiledSchema) -> Iterator[str]:
+    """Yield a description of each visible record cluster that was created, renamed or dropped."""
+    for cluster in sorted(old.clusters.keys() | new.clusters.keys()):
+        old_name = _get_visible_cluster_name(old, cluster)
+        new_name = _get_visible_cluster_name(new, cluster)
+        if old_name == new_name:
+            continue
+        if old_name and new_name:
+            yield f"rename record cluster {old_name} to {new_name}"
+            continue
+        # A record cluster that is created or dropped together with its class is not listed separately.
+        owner = old.owners.get(cluster) or new.owners.get(cluster)
+        if owner is None or all(to_lower_case(owner.name) in schema.classes for schema in (old, new)):
+            yield f"drop record cluster {old_name}" if old_name else f"create record cluster {new_name}"
 
 
 def _get_visible_cluster_name(schema: CompiledSchema, cluster_id: int) -> str:
@@ -195,13 +234,15 @@ def _get_visible_cluster_name(schema: CompiledSchema, cluster_id: int) -> str:
 
 
 def _compare_definitions(prefix: str, old: Iterable[Any], new: Iterable[Any]) -> Iterator[str]:
-    """Yield the edits of classes, properties or indexes. Drops come first, because people look for them."""
-    before, after = ({definition.name: definition for definition in side} for side in (old, new))
+    """Yield the edits to a list of classes, properties or indexes. Drops come first, because users look for them."""
+    before = {definition.name: definition for definition in old}
+    after = {definition.name: definition for definition in new}
     yield from (f"drop {prefix}{name}" for name in before if name not in after)
     for name, definition in after.items():
         if name not in before:
             yield f"create {prefix}{name}"
         elif definition != before[name]:
             attributes = (field.name for field in definition.DESCRIPTOR.fields if field.name != "properties")
-            if altered := [key for key in attributes if getattr(definition, key) != getattr(before[name], key)]:
+            altered = [key for key in attributes if getattr(definition, key) != getattr(before[name], key)]
+            if altered:
                 yield f"alter {prefix}{name} ({', '.join(altered)})"

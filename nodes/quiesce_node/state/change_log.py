@@ -1,10 +1,10 @@
-"""Records what each command has changed, and applies the commands that turn the change log on and trim it.
+"""Writes the change log, which feeds continuous backup and watches, and applies the commands that enable and trim it.
 
-A change goes into the same batch as its effect. So all replicas have the same changes, also after a crash. There are
-two hooks: `record_write` for writes, and `record_command` for all other commands. Both look at the effect, not at the
-request. So a new kind of operation or command on a database is recorded without new code here.
+Each change is written in the same batch as the data that it describes, so all replicas store the same changes, even
+after a crash. There are two hooks: `record_write` for writes, and `record_command` for all other commands. Both inspect
+the command's effects rather than the request, so new operations and database commands need no new code here.
 
-Both hooks raise ChangeTooLarge for a change that no change file could hold, because it would stop the archive for ever.
+Both hooks raise ChangeTooLarge if a change would not fit in a change file, because it would block archiving forever.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from quiesce_node.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, Chang
 from quiesce_node.store.engine import CHANGES, META, RECORDS
 
 _MAX_TIME_MS = (1 << 63) - 1
-# The most that a `KeyOwnerChange` adds to the length of a stored key.
+# The maximum encoding overhead of a `KeyOwnerChange`, in addition to the length of the stored key.
 _KEY_OWNER_BYTES = 24
 
 
-# --- the commands of the change log
+# --- change log commands
 
 
 def apply_change_log_command(working: WorkingState, command: Command, position: ChangePosition) -> None:
     """Apply `set_change_log`, `record_archived` or `trim_changes`.
 
     Raises:
-        ChangeLogOff, InvalidRequest: the archived position is refused.
+        ChangeLogOff, InvalidRequest: `record_archived` failed because the change log is off or the position is invalid.
     """
     if command.HasField("record_archived"):
         _record_archived(working, ChangePosition.from_message(command.record_archived), position)
@@ -57,10 +57,10 @@ def apply_change_log_command(working: WorkingState, command: Command, position: 
 
 
 def begin_at_promotion(working: WorkingState, command: Command, position: ChangePosition) -> None:
-    """Turn the change log on, so that the history continues that of the old primary without a gap.
+    """Enable the change log on a promoted standby, so that it continues the old primary's history without a gap.
 
-    The event shows to readers of the archive that no write of this cluster is missing before it. The leader sets the
-    size limit when it next looks for changes to trim.
+    The promotion event proves to archive readers that this cluster made no earlier writes that could be missing. The
+    leader sets the size limit the next time it checks for changes to trim.
     """
     _create_change_log(working, command, position.previous(), limit_bytes=0)
     append_event(working, position, LogEvent(promoted=True))
@@ -70,12 +70,19 @@ def _create_change_log(working: WorkingState, command: Command, after: ChangePos
     working.store.engine.create_change_family()
     time_ms = _get_calendar_ms(command)
     working.set_change_log(
-        ChangeLogState(after, after, after, limit_bytes=limit_bytes, time_ms=time_ms, clock_ms=time_ms)
+        ChangeLogState(
+            enabled_at=after,
+            complete_after=after,
+            last=after,
+            limit_bytes=limit_bytes,
+            time_ms=time_ms,
+            clock_ms=time_ms,
+        )
     )
 
 
 def delete_change_log(working: WorkingState) -> None:
-    """Turn the change log off. All earlier changes must be in the store, and the caller must flush afterwards."""
+    """Disable the change log and delete its contents. The caller must flush both before and after this call."""
     if working.state.change_log is not None:
         working.pending.deleted_ranges.append((CHANGES, b"", KEYS_END))
         working.set_change_log(None)
@@ -91,7 +98,7 @@ def _record_archived(working: WorkingState, archived: ChangePosition, position: 
 
 
 def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
-    """Delete the oldest changes, and record the limit. All earlier changes must be in the store."""
+    """Delete the changes up to `request.through`, and store the new size limit. The caller must flush first."""
     state = working.state.change_log
     if state is None:
         return
@@ -99,7 +106,7 @@ def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
     if through > state.complete_after:
         end_key = get_key_after(through)
         oldest = next(working.store.engine.scan(CHANGES, end_key, KEYS_END), None)
-        # The event of a clock jump at this command is not in the store yet.
+        # Use the stored end offset, because this command may have added a clock jump event that is not flushed yet.
         stored_end_offset = (working.store.state.change_log or state).end_offset
         begin_offset = stored_end_offset if oldest is None else ChangeKey.unpack(oldest[0]).offset
         working.pending.deleted_ranges.append((CHANGES, b"", end_key))
@@ -108,30 +115,32 @@ def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
 
 
 def _get_calendar_ms(command: Command) -> int:
-    """Return when a command was proposed, in Unix milliseconds on the clocks of a majority."""
+    """Return when a command was proposed, in Unix milliseconds, according to the clocks of a majority of the nodes."""
     return min(max(command.time_ms - command.clock_lead_ms, 0), _MAX_TIME_MS)
 
 
 def advance_time(working: WorkingState, command: Command, log_index: int, number: int) -> None:
-    """Advance the time of the change log to that of a command, and record an event if the clocks may have jumped.
+    """Advance the change log's time to a command's timestamp, and record an event if the clocks may have jumped.
 
-    The nodes record jumps, and not the archiver, because no archiver may be running at that time.
+    Jumps are detected here rather than in the archiver, because the archiver may not be running when they happen.
     """
     state = working.state.change_log
-    # Most commands have the time of the one before. Without a lead, an earlier time only means that a command waited.
+    # Most commands have the same timestamp as their predecessor. Unless the log time is ahead of the clocks, an older
+    # timestamp only means that the command was delayed.
     if state is None or (command.time_ms <= state.clock_ms and not command.clock_lead_ms):
         return
     before_ms = state.clock_ms
     now_ms = _get_calendar_ms(command)
     working.set_change_log(replace(state, time_ms=max(state.time_ms, now_ms), clock_ms=now_ms))
-    turns_off = command.HasField("set_change_log") and not command.set_change_log.enabled
-    if before_ms and abs(now_ms - before_ms) > CLOCK_TOLERANCE_MS and not turns_off:
+
+    disables_log = command.HasField("set_change_log") and not command.set_change_log.enabled
+    if before_ms and abs(now_ms - before_ms) > CLOCK_TOLERANCE_MS and not disables_log:
         event = LogEvent(clock_before_ms=before_ms, clock_after_ms=now_ms, clock_jumped=command.clock_jumped)
         append_event(working, ChangePosition(log_index, number), event)
 
 
 def append_event(working: WorkingState, position: ChangePosition, event: LogEvent) -> None:
-    """Add a fact about the log. The change log must be on."""
+    """Append an event, such as a clock jump or a promotion, as a hidden change. The change log must be enabled."""
     state = working.state.change_log
     if state is None:
         raise AssertionError
@@ -150,12 +159,16 @@ def record_write(
     write_set: WriteSet,
     budget: WriteBudget,
 ) -> None:
-    """Add the change of a write. The change log must be on, and the write set must be committed next."""
+    """Append the effects of a write to the change log, unless it changed no records or wrote to the system database.
+
+    The change log must be enabled, and the caller must commit `write_set` immediately afterwards.
+    """
     if not write_set.records or schema.name == SYSTEM:
         return
     state = working.state.change_log
     if state is None:
         raise AssertionError
+
     log_index, number = position
     statement_id = command.write.statement_id or derive_statement_id(log_index, number, state.time_ms)
     value = encode_change(
@@ -165,19 +178,22 @@ def record_write(
         write_set.link_changes,
         schema.cluster_labels,
         write_set.get_counter,
-        # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.
+        # `WriteSet.finish` put the new checksum of each modified record cluster in here.
         write_set.meta,
     )
-    # Joined messages are one message.
+
+    # The optional fields can simply be appended, because concatenated protobuf messages decode as one message.
     if command.write.undoes:
         value += Change(undoes=command.write.undoes).SerializeToString(deterministic=True)
     if schema.dictionary_prefixes:
-        _add_key_owners(owners := Change(), schema, write_set.indexes)
+        owners = Change()
+        _add_key_owners(owners, schema, write_set.indexes)
         value += owners.SerializeToString(deterministic=True)
     if command.write.statement_continues:
         value += Change(statement_continues=True).SerializeToString()
     if write_set.previous:
         value += encode_updated_fields(schema, write_set, budget)
+
     _check_change_size(len(value))
     _append_change(working, state, position, value)
 
@@ -188,20 +204,22 @@ def _check_change_size(size_bytes: int) -> None:
 
 
 def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
-    """Raise ChangeTooLarge if one change cannot list these keys. A small request may change gigabytes of them."""
-    if (size_bytes := sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)) > CHANGE_KEYS_BYTES:
+    """Raise ChangeTooLarge if these keys do not fit in one change. A small request can modify gigabytes of keys."""
+    size_bytes = sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)
+    if size_bytes > CHANGE_KEYS_BYTES:
         raise reasons.change_too_large(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
 
 
 def _add_key_owners(change: Change, schema: CompiledSchema, entries: Changes) -> None:
-    """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
+    """Add the modified DICTIONARY index entries to `change`, because they cannot be derived from the records."""
     prefix_size = keys.INDEX.size
     entry_keys = [
         key for key in entries if key[:prefix_size] in schema.dictionary_prefixes and keys.is_index_entry(key)
     ]
     check_dictionary_keys(entry_keys)
     for key in sorted(entry_keys):
-        owner = change.key_owners.add(index_id=keys.INDEX.unpack_from(key)[1], key=key[prefix_size:])
+        _, index_id = keys.INDEX.unpack_from(key)
+        owner = change.key_owners.add(index_id=index_id, key=key[prefix_size:])
         if (rid := entries[key]) is not None:
             owner.cluster, owner.position = keys.ENTRY_RID.unpack(rid)
 
@@ -222,14 +240,11 @@ def record_command(
     databases_before: Mapping[str, CompiledSchema],
     index_entries: Changes,
 ) -> None:
-    """Add the changes of a command that is no write. The change log must be on, and the command not flushed yet.
+    """Append the effects of a command other than a write to the change log.
 
-    Args:
-        working: the state after the command.
-        command: the command.
-        position: its position.
-        databases_before: the databases before the command.
-        index_entries: the index entries that the command has changed.
+    This covers accounts, checkpoints, database definitions and DICTIONARY keys. Call it after applying the command to
+    `working`, but before flushing. The change log must be enabled. `databases_before` are the databases before the
+    command, and `index_entries` are the index entries that it modified.
     """
     if command.HasField("change_account"):
         name = command.change_account.account.user.name
@@ -239,8 +254,21 @@ def record_command(
         _append_command_change(working, command, position, change)
     if command.HasField("checkpoint"):
         append_event(working, position, LogEvent(checkpoint_log_time_ms=working.state.log_time_ms))
+
+    # The state is immutable, so an identical object means that nothing changed.
     if databases_before is working.state.databases and not index_entries:
         return
+    changes = _build_database_changes(working, databases_before, index_entries)
+    _check_change_size(sum(change.ByteSize() for change in changes))
+    # A database that an import made visible (published) comes last: the one it replaces must give up the name first.
+    for change in sorted(changes, key=lambda change: change.schema.published):
+        _append_command_change(working, command, position, change)
+
+
+def _build_database_changes(
+    working: WorkingState, databases_before: Mapping[str, CompiledSchema], index_entries: Changes
+) -> list[Change]:
+    """Return one change for each user database whose definition or DICTIONARY keys the current command modified."""
     before = {schema.id: schema for schema in databases_before.values()}
     after = {schema.id: schema for schema in working.state.databases.values()}
     changes = []
@@ -252,10 +280,7 @@ def record_command(
             _add_key_owners(change, schema, index_entries)
         if schema.name != SYSTEM and (change.HasField("schema") or change.key_owners):
             changes.append(change)
-    _check_change_size(sum(change.ByteSize() for change in changes))
-    # A database loses a name before another one gets it.
-    for change in sorted(changes, key=lambda change: change.schema.published):
-        _append_command_change(working, command, position, change)
+    return changes
 
 
 def _append_command_change(working: WorkingState, command: Command, position: ChangePosition, change: Change) -> None:
@@ -272,46 +297,73 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
 def _describe_definition_change(
     working: WorkingState, change: Change, old: CompiledSchema | None, new: CompiledSchema | None
 ) -> None:
-    """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
-    was_visible = old is not None and not old.importing
+    """Fill in `change.schema` for a database that was created (`old` is None), dropped (`new` is None) or altered.
+
+    Also sets `change.hidden`, which is true if clients cannot see the effect, for example during an import.
+    """
     described = change.schema
-    described.rescan = old is None or new is None
     if new is None:
         described.dropped = True
-        change.hidden = not was_visible
+        described.rescan = True
+        change.hidden = old is None or old.importing
         return
+
     described.definition.CopyFrom(_build_full_definition(working, new))
     if old is None:
         described.created = True
+        described.rescan = True
         change.hidden = new.importing
-        return
-    # A comparison of definitions would miss a record cluster that is dropped and created again.
-    dropped_clusters = {
-        keys.CLUSTER.unpack(begin)[1]
-        for family, begin, _ in working.pending.deleted_ranges
-        if family == RECORDS and len(begin) == keys.CLUSTER.size
-    }
-    described.dropped_clusters.extend(sorted(dropped_clusters))
-    kept_clusters = new.clusters.keys() - dropped_clusters
-    described.published_clusters.extend(
-        cluster.id
-        for cluster in old.definition.clusters
-        if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing
-    )
+    else:
+        _describe_altered_database(change, old, new, _find_dropped_clusters(working))
+
+
+def _find_dropped_clusters(working: WorkingState) -> set[int]:
+    """Return the ids of the record clusters that the current command dropped.
+
+    They are taken from the pending range deletions, because comparing definitions would miss a record cluster that was
+    dropped and then recreated.
+    """
+    dropped_clusters = set()
+    for family, begin, _ in working.pending.deleted_ranges:
+        if family == RECORDS and len(begin) == keys.CLUSTER.size:
+            _, cluster = keys.CLUSTER.unpack(begin)
+            dropped_clusters.add(cluster)
+    return dropped_clusters
+
+
+def _describe_altered_database(
+    change: Change, old: CompiledSchema, new: CompiledSchema, dropped_clusters: set[int]
+) -> None:
+    """Record in `change` what was renamed, dropped or published in a database, and whether watchers must rescan it.
+
+    Databases and record clusters are hidden while they are being imported. Publishing makes them visible to clients.
+    """
+    described = change.schema
     described.published = old.importing and not new.importing
     described.former_name = "" if old.name == new.name else old.name
-    lost_ids = dropped_clusters & {cluster.id for cluster in old.definition.clusters if not cluster.importing}
-    described.dropped_from_classes.extend(sorted({old.owners[lost].name for lost in lost_ids & old.owners.keys()}))
-    change.hidden = new.importing or not (lost_ids or _get_visible_part(old) != _get_visible_part(new))
+    described.dropped_clusters.extend(sorted(dropped_clusters))
+
+    kept_clusters = new.clusters.keys() - dropped_clusters
+    for cluster in old.definition.clusters:
+        if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing:
+            described.published_clusters.append(cluster.id)
+
+    visible_clusters = {cluster.id for cluster in old.definition.clusters if not cluster.importing}
+    visible_drops = dropped_clusters & visible_clusters
+    affected_classes = {old.owners[cluster_id].name for cluster_id in visible_drops if cluster_id in old.owners}
+    described.dropped_from_classes.extend(sorted(affected_classes))
+
+    change.hidden = new.importing or (not visible_drops and _get_visible_part(old) == _get_visible_part(new))
     if described.published or described.former_name:
         described.rescan = True
     elif not change.hidden:
-        described.rescan = bool(lost_ids or described.published_clusters) or moves_records_between_classes(old, new)
+        adds_or_removes_records = bool(visible_drops or described.published_clusters)
+        described.rescan = adds_or_removes_records or moves_records_between_classes(old, new)
         described.edits.extend(list_schema_edits(old, new))
 
 
 def _get_visible_part(schema: CompiledSchema) -> Database:
-    """Return a definition without what the first steps of a merge change."""
+    """Return a definition without hidden record clusters and `changed_at`, which the first steps of a merge modify."""
     message = Database()
     message.CopyFrom(schema.definition)
     del message.clusters[:]
@@ -321,14 +373,15 @@ def _get_visible_part(schema: CompiledSchema) -> Database:
 
 
 def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Database:
-    """Return a definition with its counters and its allocation, as `SnapshotReader.list_databases` does."""
+    """Return a definition including its counters and id allocation, like `SnapshotReader.list_databases`."""
     message = working.get_definition_with_counters(schema)
     pending = working.pending
+    # Counters outlive their record cluster, so any counter without a definition belongs to a dropped record cluster.
     stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))
     counted_clusters = {keys.parse_counters_key(key)[1] for key, _ in stored_rows}
     counted_clusters.update(cluster for database_id, cluster in pending.counters if database_id == schema.id)
     for cluster in counted_clusters - schema.clusters.keys():
-        if next_position := pending.get_counter(schema.id, cluster)[0]:
+        if next_position := pending.get_next_position(schema.id, cluster):
             message.allocation.dropped_clusters[cluster] = next_position
     message.allocation.next_cluster, message.allocation.next_index = working.get_next_ids(schema.id)
     return message

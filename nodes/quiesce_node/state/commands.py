@@ -1,8 +1,10 @@
-"""Applies a command of the log. An error becomes a failure, which is the same on every replica.
+"""Decodes the commands in a Raft log entry, and dispatches each command to the module that implements it.
 
-During a rolling upgrade the log may contain commands that an older node does not know. If a node ignored a part of a
-command, its state would silently differ from the other replicas. So it stops before the entry, and continues after its
-upgrade. For the same reason, no request with an unknown field gets into the log. See docs/decisions/0068.
+Applying a command produces an `Outcome`: either a result or a failure, and identical on every replica.
+
+During a rolling upgrade, the log may contain commands or fields that an older node does not recognize. Ignoring them
+would make the node silently diverge, so it stops before that entry and resumes once it is upgraded. For the same
+reason, requests with unknown fields are rejected before they reach the log. See docs/decisions/0068.
 """
 
 from __future__ import annotations
@@ -43,11 +45,11 @@ from quiesce_node.state.writes.applier import apply_write_request
 from quiesce_node.store.engine import INDEXES
 
 _MAX_LOG_TIME_MS = (1 << 63) - 1
-# Longer fields of an error are cut: requests may contain names of any length, and sessions store the outcomes.
+# Error fields are truncated, because requests can contain arbitrarily long names and sessions store the outcomes.
 _MAX_ERROR_FIELD_LENGTH = 2_000
-# Exceptions that a bug in this program raises for some input, on every replica alike (docs/decisions/0005).
-# MemoryError, OSError and the errors of RocksDB are missing on purpose. They affect a single node. If it continued, its
-# state would differ from the other replicas.
+# Exceptions that indicate a bug, and that a given input triggers on every replica alike (docs/decisions/0005).
+# MemoryError, OSError and RocksDB errors are deliberately excluded. They affect a single node, which would diverge from
+# the other replicas if it continued.
 _DETERMINISTIC_EXCEPTIONS = (
     ArithmeticError,
     AssertionError,
@@ -61,8 +63,8 @@ _DETERMINISTIC_EXCEPTIONS = (
     msgspec.MsgspecError,
     EncodeError,
 )
-# Commands that read and change the store directly. All earlier changes must be in the store before them, and none of
-# their own, not even the log time: after a crash, the store must have the state of exactly the earlier commands.
+# Commands that access the store directly, and therefore need a flush first. That flush must not include any of their
+# own changes, not even the log time, because after a crash the store must reflect exactly the preceding commands.
 _DIRECT_STORE_COMMANDS = frozenset(
     {
         "alter_schema", "build_index", "drop_database", "publish_database", "publish_recovered",
@@ -70,48 +72,49 @@ _DIRECT_STORE_COMMANDS = frozenset(
     }
 )  # fmt: skip
 _log = structlog.get_logger(__name__)
-# The search for the name of a field stops after this many messages. A hostile request may have millions of them.
+# Limits the search for an unknown field, because a malicious request can contain millions of nested messages.
 _MAX_SEARCHED_MESSAGES = 10_000
 
 
-# Each command gets one, and a frozen class takes four times as long to create.
+# Not frozen, because one is created for every command, and a frozen dataclass takes four times as long to construct.
 @dataclass(slots=True)
 class CommandPosition:
-    """The place of a command in the log."""
+    """The position of a command in the Raft log."""
 
     index: int
     term: int
-    # The number of the command in its entry, from 0.
+    # The command's zero-based number within its entry.
     number: int
     # Whether an earlier command of the same entry requests a lease.
-    after_drain: bool = False
+    follows_lease_request: bool = False
 
     def to_change_position(self) -> ChangePosition:
-        """Return the same place as the change log names it."""
+        """Convert to the position type that the change log uses."""
         return ChangePosition(self.index, self.number)
 
 
 def apply_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
-    """Apply a command.
+    """Apply one committed command to the working state, and return its result or failure.
 
-    A command that fails changes nothing. If it triggers a bug in this program, only this command fails.
+    A failed command has no effect. If a command triggers a bug, only that command fails and the node keeps running.
 
     Raises:
-        DamagedStore, DiskFailed: this node cannot continue. The same is true for any other exception.
+        DamagedStore, DiskFailed: a local fault. The node must stop after these or any other exceptions.
     """
     kind = command.WhichOneof("command")
     if kind == "compare_replicas":
-        # If the time advanced, an idle change log would record a clock event at each comparison.
+        # Do not advance the time, or an idle change log would record a clock event for every comparison.
         return Outcome(done=Done())
     if kind in _DIRECT_STORE_COMMANDS:
         working.flush(commands_done=position.number)
     _advance_log_time(working, command.time_ms)
     change_log.advance_time(working, command, position.index, position.number)
+
     try:
         if kind == "write":
             return _apply_write_command(working, command, position)
         if kind == "open_session":
-            # Commands of one entry share its index, so the number is part of the id.
+            # All commands in an entry share its index, so the id must also include the command number.
             session_id = (position.index << SESSION_NUMBER_BITS) + position.number
             return Outcome(
                 open_session=working.sessions.open(session_id, command.session_owner, working.state.log_time_ms)
@@ -125,7 +128,7 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
 
 
 def to_failure_outcome(error: QuiesceError) -> Outcome:
-    """Return the message that represents an error in an outcome."""
+    """Convert an error to a failed `Outcome`."""
     return Outcome(failure=_shorten_failure(error))
 
 
@@ -135,20 +138,22 @@ def _shorten_failure(error: QuiesceError | Failure) -> Failure:
 
 
 def _log_unexpected_fault(position: CommandPosition, error: Exception) -> QuiesceError:
-    """Return the error of a command that has triggered a bug in this program."""
+    """Log a bug that a command triggered, and return the error to report for that command."""
     _log.error("command failed unexpectedly", index=position.index, number=position.number, exc_info=error)
-    # Only the type: the text may contain a memory address, or differ between versions of a library.
+    # Report only the type. The message may contain a memory address, or differ between library versions.
     return reasons.unexpected_fault(detail=type(error).__name__)
 
 
 def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
+    """Apply a command other than a write, and record it in the change log. Roll back its changes if it fails."""
     working.begin_command()
     databases_before = working.state.databases
     try:
         outcome = _dispatch_command(working, command, kind, position)
-        # What a promotion changes in the definitions is no statement, and is before the cluster's first snapshot.
+        # A promotion's changes to the definitions are not recorded: they are not a user statement, and they precede
+        # the cluster's first snapshot.
         if working.state.change_log is not None and kind != "change_role":
-            # Only these commands change index entries. No earlier change is pending then.
+            # Only these commands modify index entries. They start with a flush, so all pending entries are their own.
             entries = working.pending.families[INDEXES] if kind in _DIRECT_STORE_COMMANDS else {}
             change_log.record_command(working, command, position.to_change_position(), databases_before, entries)
         if working.pending.needs_flush:
@@ -165,22 +170,30 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
 
 
 def _apply_write_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
+    """Apply a client's write atomically, and return its result or failure.
+
+    A write that belongs to a session is applied at most once: its outcome is stored, and a retry receives the stored
+    outcome. The work is charged to the user whether or not the write succeeds.
+    """
     request = command.write
-    # The session does not keep this refusal, so the client can send the same write again.
+    # A throttling error is not stored in the session, so the client can resend the same write.
     working.user_work.check_limit(command)
-    if request.session_id and (earlier_outcome := working.sessions.find_earlier_outcome(request)) is not None:
+
+    earlier_outcome = working.sessions.find_earlier_outcome(request) if request.session_id else None
+    if earlier_outcome is not None:
         working.user_work.add_work(command, price_repeated_outcome(len(earlier_outcome.write.written)))
         check_same_request(request, earlier_outcome.request_digest)
         earlier_outcome.ClearField("request_digest")
-        return _mark_settled_failure(request, earlier_outcome)
+        return _mark_final_if_outcome_query(request, earlier_outcome)
+
     encoded = encode_canonical(request)
     outcome = Outcome()
     budget = WriteBudget(enforced=True)
-    # The garbage collector would take half the time of a large write, and find nothing.
+    # Python's garbage collector would account for half the time of a large write, without finding any garbage.
     was_collecting = gc.isenabled()
     gc.disable()
     try:
-        # After the lookup above, so that the retry of a write from before a demotion gets its first answer.
+        # Checked after the session lookup, so that retrying a write from before a demotion returns its first outcome.
         roles.check_role_allows(working.state.replication, command)
         schema = working.get_schema(request.database)
         write_set = WriteSet(working.pending)
@@ -193,23 +206,24 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             raise
         outcome = to_failure_outcome(error)
     except _DETERMINISTIC_EXCEPTIONS as error:
-        # The draft is discarded, so nothing has changed.
+        # The write set was not committed, so there is nothing to roll back.
         outcome = to_failure_outcome(_log_unexpected_fault(position, error))
     finally:
         if was_collecting:
             gc.enable()
+
     working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
-        return _mark_settled_failure(request, outcome)
+        return _mark_final_if_outcome_query(request, outcome)
     return outcome
 
 
-def _mark_settled_failure(request: WriteRequest, stored_outcome: Outcome) -> Outcome:
-    """Return the answer to a write whose outcome the session has stored. If it settles a failed write, say so.
+def _mark_final_if_outcome_query(request: WriteRequest, stored_outcome: Outcome) -> Outcome:
+    """Return a write's stored outcome. If a settling request finds a failure, mark that failure as final.
 
-    A settling request can also fail for reasons of its own, such as an expired token, and then settles nothing. The
-    reason alone does not tell a client which of the two has happened.
+    A settling request has no operations, and asks for the outcome of an earlier write. It can also fail for its own
+    reasons, such as an expired token. Without the mark, the client could not tell which of the two requests failed.
     """
     if not request.operations and stored_outcome.HasField("failure"):
         stored_outcome.failure.fields[FINAL_OUTCOME_FIELD] = "true"
@@ -217,6 +231,7 @@ def _mark_settled_failure(request: WriteRequest, stored_outcome: Outcome) -> Out
 
 
 def _dispatch_command(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:  # noqa: C901 — one flat table reads best
+    """Call the handler for a command of type `kind`, and wrap the result in an `Outcome`."""
     index = position.index
     if kind == "advance_clock":
         return Outcome(done=Done())
@@ -278,13 +293,14 @@ def _change_level(working: WorkingState, command: Command) -> None:
 
 
 def _change_account(working: WorkingState, request: ChangeAccount, log_index: int) -> None:
-    """Replace or delete the account of a user, if it is still the one that the proposer has read."""
+    """Create, replace or delete a user account, unless it was modified after the proposer read it."""
     name = request.account.user.name
     current_account = working.state.accounts.get(name)
-    if request.expected_version != (0 if current_account is None else current_account.version):
+    current_version = 0 if current_account is None else current_account.version
+    if request.expected_version != current_version:
         raise reasons.user_changed(user=name)
     if current_account is None and len(working.state.accounts) >= USERS:
-        raise InvalidRequest(detail=f"the cluster has {USERS} users already. Delete some that are not needed")
+        raise InvalidRequest(detail=f"the cluster has reached the limit of {USERS} users. Delete unused users first")
     if request.delete:
         working.set_account(name, None)
         working.user_work.remove_user(name)
@@ -297,16 +313,17 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
 
 
 def _apply_index_build_step(working: WorkingState, request: BuildIndex, position: CommandPosition) -> None:
-    """Make a step of a build. Every error of a command ends the build: the index would lack the step's entries."""
+    """Apply one step of an index build. If the step fails, so does the build, because the index would be incomplete."""
     if request.failure.reason:
         databases.fail_index_build(working, request, _shorten_failure(request.failure), position.index)
         return
     try:
         databases.build_index_step(working, request, position.index)
     except (QuiesceError, *_DETERMINISTIC_EXCEPTIONS) as error:
-        if not working.can_roll_back or (isinstance(error, QuiesceError) and error.scope is Scope.NODE):
+        is_node_fault = isinstance(error, QuiesceError) and error.scope is Scope.NODE
+        if is_node_fault or not working.can_roll_back:
             raise
-        # No variable may keep the error: with it, its traceback would keep the store open.
+        # Do not assign the error to another variable, because its traceback would keep the store open.
         outcome = to_failure_outcome(
             error if isinstance(error, QuiesceError) else _log_unexpected_fault(position, error)
         )
@@ -314,16 +331,19 @@ def _apply_index_build_step(working: WorkingState, request: BuildIndex, position
 
 
 def _apply_lease_command(working: WorkingState, command: Command, kind: str, position: CommandPosition) -> Outcome:
+    """Acquire, renew or release the cluster's drain lease, or apply a `checkpoint` command under that lease."""
     state = working.state
     index = position.index
     now_ms = state.log_time_ms
     if kind == "acquire_lease":
-        if position.after_drain:
-            # The epoch of a lease is the index of its entry. A second lease in the same entry would have the epoch of
-            # the first one, which may be released already.
-            drain = command.acquire_lease
+        if position.follows_lease_request:
+            # A lease's epoch is the index of its log entry. A second lease in the same entry would reuse the epoch of
+            # the first lease, so it is refused even if the first lease was already released.
             raise LeaseInUse(
-                node_id=drain.node_id, owner="another request", reason="received earlier", expires="its lease ends"
+                node_id=command.acquire_lease.node_id,
+                owner="another request",
+                reason="received earlier",
+                expires="its lease expires",
             )
         _check_is_voter(state.membership, command.acquire_lease.node_id)
         lease = leases.grant_lease(state.lease, command.acquire_lease, epoch=index, now_ms=now_ms)
@@ -337,6 +357,8 @@ def _apply_lease_command(working: WorkingState, command: Command, kind: str, pos
         if state.lease is not None and state.lease.epoch == command.release_lease.epoch:
             working.set_lease(None)
         return Outcome(done=Done())
+
+    # A `checkpoint` command only determines the log position. `ReplicatedState` takes the checkpoint after this entry.
     lease = leases.require_lease_epoch(state.lease, command.checkpoint.epoch)
     return Outcome(log_position=CheckpointPosition(term=position.term, index=index, time_ms=now_ms, epoch=lease.epoch))
 
@@ -357,7 +379,7 @@ def _apply_membership_command(working: WorkingState, command: Command, kind: str
     else:
         new_membership = membership.apply_change(old_membership, command.change_membership)
     if lease is not None and lease.node_id in new_membership.removed:
-        # The node of the lease is gone, so the next lease need not wait until this one expires.
+        # The leased node was removed, so there is no need to wait for its lease to expire.
         working.set_lease(None)
     if new_membership is not old_membership:
         working.set_membership(new_membership)
@@ -365,6 +387,7 @@ def _apply_membership_command(working: WorkingState, command: Command, kind: str
 
 
 def _advance_log_time(working: WorkingState, time_ms: int) -> None:
+    """Move the log time forward to `time_ms`, and expire the lease and any idle sessions that are due."""
     state = working.state
     now_ms = min(time_ms, _MAX_LOG_TIME_MS)
     if now_ms <= state.log_time_ms:
@@ -376,34 +399,37 @@ def _advance_log_time(working: WorkingState, time_ms: int) -> None:
 
 
 def decode_commands(data: bytes, log_index: int, node_id: int) -> Sequence[Command]:
-    """Return the commands of a log entry, all of which this version can apply.
+    """Decode a log entry, and return its commands after checking that this version can apply all of them.
 
     Raises:
-        UpgradeRequired: one of them needs a newer version.
+        UpgradeRequired: a command has an unknown field or type, or needs a higher cluster level than is supported.
         DecodeError: the entry is damaged.
     """
     entry = LogEntry.FromString(data)
     entry.DiscardUnknownFields()
     problem = None
     if entry.ByteSize() != len(data):
-        # Another library may also encode known fields in more bytes.
+        # The entry shrank. Either unknown fields were discarded, or another protobuf library used a longer encoding
+        # for known fields. Comparing with a copy that keeps the unknown fields distinguishes the two cases.
         received = LogEntry.FromString(data)
         if received.ByteSize() != entry.ByteSize():
             problem = _describe_unknown_field(received)
+
     for command in entry.commands:
-        problem = levels.describe_unsupported_level(command) or problem
-        if command.WhichOneof("command") is None:
-            problem = problem or "a command is of an unknown kind"
+        if level_problem := levels.describe_unsupported_level(command):
+            problem = level_problem
+        if command.WhichOneof("command") is None and problem is None:
+            problem = "a command is of an unknown kind"
     if problem is not None:
         raise reasons.upgrade_required(node_id=node_id, index=log_index, detail=problem)
     return entry.commands
 
 
 def encode_rejecting_unknown_fields(request: Message) -> bytes:
-    """Check a request before it gets into the log, and return it encoded.
+    """Encode a request that is about to be proposed, and check that it contains no unknown fields.
 
     Raises:
-        InvalidRequest: the request, or a message in it, has a field that this version does not know.
+        InvalidRequest: the request or a nested message contains a field that this version does not recognize.
     """
     # These calls run in native code. Checking each message of a batch in Python would take five times as long.
     encoded = request.SerializeToString()

@@ -1,7 +1,7 @@
-"""Applies the commands that create, change and drop databases, and those that build indexes.
+"""Applies the commands that create, alter and drop databases, and the steps of online index builds.
 
-Before each of these commands, all earlier changes are in the store. If a command deletes ranges, it is flushed at
-once. `commands.py` does both.
+Most of these commands read the store directly or delete key ranges. They rely on `commands.py` to flush all earlier
+changes before they run, and to flush again immediately after a range deletion.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from quiesce_node.state.used_ids import remember_used_ids
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import index_entries, keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS
-from quiesce_node.store.index_entries import IndexClusters
+from quiesce_node.store.index_entries import IndexClusters, IndexMigration
 from quiesce_node.store.metadata import StoreState
 
 
 def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
-    """Create a database.
+    """Create a database, and return its definition. Retrying with the same request id returns the existing database.
 
     Raises:
         DatabaseExists, InvalidDatabaseName: the name is taken or invalid.
@@ -50,7 +50,7 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
     existing = working.state.databases.get(name)
     if existing is not None:
         if request.request_id and request.request_id == existing.definition.request_id:
-            # The client got no answer and sent the request again.
+            # The client did not receive the first response.
             return working.get_definition_with_counters(existing)
         raise DatabaseExists(database=name)
     if len(working.state.databases) >= DATABASES:
@@ -64,12 +64,14 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
 
 
 def publish_database(working: WorkingState, request: PublishDatabaseRequest, log_index: int) -> Database:
-    """Put an imported database into service. It can replace an empty database and take its name.
+    """Make an imported database available to clients, and return its definition.
+
+    If `request.replaces` specifies an empty database, it is dropped, and the imported database takes over its name.
 
     Raises:
         UnknownDatabase: there is no database with that name.
-        DatabaseNotImporting: it is in service already.
-        DatabaseImporting, DatabaseNotEmpty: the other database cannot be replaced.
+        DatabaseNotImporting: the database is already published.
+        DatabaseImporting, DatabaseNotEmpty: the database in `request.replaces` cannot be replaced.
     """
     schema = working.get_schema(request.name)
     if not schema.importing:
@@ -80,10 +82,11 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
     message.changed_at = log_index
     if not request.replaces:
         return working.get_definition_with_counters(working.set_database(message))
+
     replaced = working.get_schema(request.replaces)
     if replaced.importing:
         raise reasons.database_importing(database=replaced.name)
-    if any(working.pending.get_counter(replaced.id, cluster)[1] for cluster in replaced.clusters):
+    if any(working.pending.get_record_count(replaced.id, cluster) for cluster in replaced.clusters):
         raise reasons.database_not_empty(database=replaced.name)
     remove_database(working, replaced)
     working.remove_database(request.name)
@@ -103,7 +106,7 @@ def drop_database(working: WorkingState, request: DropDatabaseRequest) -> None:
 def remove_database(working: WorkingState, schema: CompiledSchema) -> None:
     """Remove a database and all its data.
 
-    A batch removes ranges before it writes keys. So earlier changes must be in the store already.
+    The caller must flush first. A batch deletes ranges before it writes keys, so pending keys would survive.
     """
     remember_used_ids(working, schema)
     working.remove_database(schema.name)
@@ -114,18 +117,22 @@ def remove_database(working: WorkingState, schema: CompiledSchema) -> None:
     pending.deleted_ranges.append((META, *keys.get_checksums_range(schema.id)))
     pending.deleted_ranges.append((META, *keys.get_highest_versions_range(schema.id)))
     pending.put(META, keys.allocation_key(schema.id), None)
-    for key in [key for key in pending.counters if key[0] == schema.id]:
-        del pending.counters[key]
+    for database_id, cluster in list(pending.counters):
+        if database_id == schema.id:
+            del pending.counters[database_id, cluster]
 
 
 def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: int, *, in_steps: bool) -> Database:
-    """Apply schema changes, all or none. With `in_steps`, `build_index_step` fills the new indexes afterwards.
+    """Apply a list of schema changes atomically, update the affected records and indexes, and return the definition.
+
+    New indexes are filled immediately, unless `in_steps` is set or filling them would exceed the work budget. In those
+    cases they are only marked as building, and the leader fills them in the background.
 
     Raises:
-        UnknownDatabase, InvalidSchemaChange, UnknownClass: a change is not possible.
-        DefinitionTooLarge: the definition would not fit into a message.
-        BatchTooLarge: the changes together exceed the budget of work.
-        DuplicateKey, InvalidDocument: the existing records do not fit a new index.
+        UnknownDatabase, InvalidSchemaChange, UnknownClass: one of the changes is invalid.
+        DefinitionTooLarge: the definition would not fit in a message.
+        BatchTooLarge: the changes together exceed the work budget.
+        DuplicateKey, InvalidDocument: existing records cannot be added to a new index.
     """
     old_schema = working.get_schema(request.database)
     next_cluster, next_index = working.get_next_ids(old_schema.id)
@@ -136,63 +143,80 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     )
     new_schema = CompiledSchema(result.message)
     budget.spent += _check_definition_work(old_schema, new_schema)
+
     filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
-    _check_graph_stays_whole(old_schema, new_schema, filled_clusters)
-    fills, additions, removals = index_entries.plan_index_changes(
-        old_schema, new_schema, filled_clusters, result.dropped_clusters
-    )
-    # This budget never raises BatchTooLarge, because smaller requests are no remedy here.
+    _check_no_dangling_edges(old_schema, new_schema, filled_clusters)
+    migration = index_entries.plan_index_changes(old_schema, new_schema, filled_clusters, result.dropped_clusters)
+
+    # Indexing uses a separate budget that never raises BatchTooLarge, because a smaller request would not help.
     records_budget = WriteBudget(enforced=True)
     records_budget.spent = budget.spent
-    for changes, checks_keys in ((removals, False), (additions, True)):
-        if index := _find_unaffordable_index(working, new_schema, changes, records_budget, checks_keys=checks_keys):
-            raise InvalidSchemaChange(
-                database=request.database,
-                detail=f"adding records to index `{index.name}`, or removing them, needs more than "
-                f"{SCHEMA_CHANGE_WORK} units of work. Drop that index, repeat the change, and create it again",
-            )
-    in_steps = in_steps or bool(_find_unaffordable_index(working, new_schema, fills, records_budget, checks_keys=True))
-    if in_steps:
-        fills = []
-        for definition in result.message.indexes:
-            if definition.id in result.created_indexes and definition.maintained:
-                definition.maintained = False
-                definition.build.SetInParent()
+    _pay_for_existing_indexes(working, new_schema, migration, records_budget)
+    if in_steps or _find_unaffordable_index(working, new_schema, migration.fills, records_budget, checks_keys=True):
+        _mark_new_indexes_as_building(result)
+        migration = migration._replace(fills=[])
+
     _check_definition_size(working, result)
     if list_new_patterns(request.changes):
-        # The leader has checked the patterns of the request, but not those of the whole database.
+        # The leader checked the request's patterns, but not their total cost together with the existing patterns.
         check_pattern_steps(request.database, list_class_patterns(result.message.classes))
-    migrate_data_to_schema(working, result, fills, additions, removals)
+
+    migrate_data_to_schema(working, result, migration)
     _reserve_positions(working, result)
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
-def _check_graph_stays_whole(old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int]) -> None:
-    """Refuse a change of super-classes or record clusters that would leave edges with one end.
+def _pay_for_existing_indexes(
+    working: WorkingState, schema: CompiledSchema, migration: IndexMigration, budget: WriteBudget
+) -> None:
+    """Charge for the entries that existing indexes lose or gain. Raises InvalidSchemaChange if they cost too much."""
+    index = _find_unaffordable_index(working, schema, migration.removals, budget, checks_keys=False)
+    if index is None:
+        index = _find_unaffordable_index(working, schema, migration.additions, budget, checks_keys=True)
+    if index is not None:
+        raise InvalidSchemaChange(
+            database=schema.name,
+            detail=f"updating index `{index.name}` would take more than {SCHEMA_CHANGE_WORK} units of work. "
+            "Drop that index, retry the change, and then recreate the index",
+        )
 
-    A whole class can still be dropped. Clients ask for UNSAFE before they do that.
+
+def _mark_new_indexes_as_building(result: SchemaResult) -> None:
+    for definition in result.message.indexes:
+        if definition.id in result.created_indexes and definition.maintained:
+            definition.maintained = False
+            definition.build.SetInParent()
+
+
+def _check_no_dangling_edges(old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int]) -> None:
+    """Reject a change of superclasses or record clusters that could leave dangling edges.
+
+    That happens if existing records become edges or stop being edges, or if they stop being vertices while edges exist.
+    `filled_clusters` are the non-empty record clusters. Dropping an entire class is still allowed, because clients
+    require the UNSAFE keyword for it.
     """
     if old_schema.importing:
         return
-    old_edges, new_edges = (
-        filled_clusters.intersection(schema.list_cluster_ids("E")) for schema in (old_schema, new_schema)
-    )
+
+    old_edges = filled_clusters.intersection(old_schema.list_cluster_ids("E"))
+    new_edges = filled_clusters.intersection(new_schema.list_cluster_ids("E"))
     affected_clusters = old_edges ^ new_edges
     if new_edges:
         old_vertices = filled_clusters.intersection(old_schema.list_cluster_ids("V"))
         affected_clusters |= old_vertices.difference(new_schema.list_cluster_ids("V"))
+
     for cluster in sorted(affected_clusters):
         owner = old_schema.owners.get(cluster)
         if owner is not None and new_schema.find_class(owner.name) is not None:
             raise InvalidSchemaChange(
                 database=old_schema.name,
                 detail=f"the records of class `{owner.name}` in record cluster `{old_schema.clusters[cluster].name}` "
-                "would enter or leave the graph, which can leave edges with one end. Delete these records first",
+                "would enter or leave the graph, which could leave dangling edges. Delete these records first",
             )
 
 
 def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchema) -> int:
-    """Return the price of a new definition. Raises DefinitionTooLarge if it grows above the budget."""
+    """Return the new definition's cost in work units. Raises DefinitionTooLarge if it grew and exceeds the budget."""
     work = price_definition(new_schema.definition)
     if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.definition):
         raise reasons.definition_too_large(
@@ -204,27 +228,28 @@ def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchem
 def _find_unaffordable_index(
     working: WorkingState, schema: CompiledSchema, changes: IndexClusters, budget: WriteBudget, *, checks_keys: bool
 ) -> IndexPlan | None:
-    """Pay for the entries of record clusters in indexes. Return the index at which the budget ends, or None."""
+    """Charge `budget` for indexing the record clusters in `changes`. Return the index that exhausts it, or None."""
     engine = working.store.engine
     for index, clusters in changes:
-        records = sum(working.pending.get_counter(schema.id, cluster)[1] for cluster in clusters)
+        records = sum(working.pending.get_record_count(schema.id, cluster) for cluster in clusters)
         budget.pay_for_indexing(index, len(clusters), records)
         rows = (
             row for cluster in clusters for row in engine.scan(RECORDS, *keys.get_cluster_range(schema.id, cluster))
         )
-        if any(
-            budget.spent > SCHEMA_CHANGE_WORK
-            for _ in index_entries.pay_for_entries(schema, index, rows, budget, checks_keys=checks_keys)
-        ):
-            return index
+        for _ in index_entries.pay_for_entries(schema, index, rows, budget, checks_keys=checks_keys):
+            if budget.spent > SCHEMA_CHANGE_WORK:
+                return index
     return None
 
 
 def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:
-    """Add sorted entries to an index that is being built, or put it into service.
+    """Apply one step of an online index build: add a batch of entries or, in the last step, make the index queryable.
+
+    The entries come from an older checkpoint, so they are first reconciled with later writes. The step is ignored if
+    the index is no longer being built.
 
     Raises:
-        DuplicateKey, ChangeTooLarge, InvalidRequest: the entries do not fit. Call `fail_index_build`.
+        DuplicateKey, ChangeTooLarge, InvalidRequest: the entries were rejected. The caller must fail the build.
     """
     build = find_index_build(working.state, request)
     if build is None:
@@ -233,25 +258,28 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     plan = plan_index(schema.id, definition)
     pending = working.pending
     if request.complete:
-        _finish_index_build(working, schema, definition.id, log_index, None)
+        _finish_index_build(working, schema, definition.id, log_index, failure=None)
         pending.deleted_ranges.append((INDEXES, *keys.get_build_range(schema.id, definition.id)))
         return
+
     if len(request.keys) != len(request.values):
+        # This text is stored in the definition, which replicas compare, so it must not differ between versions.
         raise InvalidRequest(detail=f"a step has {len(request.keys)} keys, but {len(request.values)} values")
     entries = dict(zip(request.keys[:], request.values[:], strict=True))
     changes = index_entries.reconcile_with_writes(working.store.engine, plan, entries) if entries else {}
     if plan.replaces_duplicates and working.state.change_log is not None:
-        # A later refusal would not end the build, and the leader would repeat this step for ever.
+        # If the change log rejected the keys later, the build would not fail, and the leader would retry forever.
         check_dictionary_keys(changes)
+
     progress = keys.BUILD_VALUE.pack(request.records_read, request.entries_added)
     pending.put(INDEXES, keys.progress_key(schema.id, plan.id), progress)
-    # Nothing can fail after this.
+    # This update cannot be rolled back, so nothing may fail after it.
     pending.families[INDEXES].update(changes)
     pending.index_bytes += sum(map(len, changes))
 
 
 def fail_index_build(working: WorkingState, request: BuildIndex, failure: Failure, log_index: int) -> None:
-    """End a build with an error. The index loses its entries, and its definition gets the error."""
+    """Abort an index build: delete the index's entries, and store the error in its definition."""
     build = find_index_build(working.state, request)
     if build is not None:
         schema, definition = build
@@ -260,13 +288,12 @@ def fail_index_build(working: WorkingState, request: BuildIndex, failure: Failur
 
 
 def find_index_build(state: StoreState, request: BuildIndex) -> tuple[CompiledSchema, IndexDefinition] | None:
-    """Return the index that a step belongs to, or None if it is not being built any more."""
+    """Return the database and index that a build step belongs to, or None if the index is no longer being built."""
     for schema in state.databases.values():
         if schema.id == request.database_id:
-            return next(
-                ((schema, definition) for definition in schema.building_indexes if definition.id == request.index_id),
-                None,
-            )
+            for definition in schema.building_indexes:
+                if definition.id == request.index_id:
+                    return schema, definition
     return None
 
 
@@ -293,19 +320,19 @@ def _reserve_positions(working: WorkingState, result: SchemaResult) -> None:
 
 
 def _check_definition_size(working: WorkingState, result: SchemaResult) -> None:
-    """Check that the definition fits into one message, and the definitions of all databases into another."""
+    """Check that this definition fits in a message, and that all database definitions together fit in one too."""
     message = result.message
     size_bytes = measure_definition_bytes(message)
     old_schema = working.state.databases.get(message.name)
     if old_schema is not None and size_bytes <= old_schema.size:
-        # A definition that is too large may always shrink.
+        # Always allow a definition to shrink, even if it remains over the limit.
         return
     check_definition_size(message)
     total_bytes = size_bytes + sum(
         schema.size for name, schema in working.state.databases.items() if name != message.name
     )
     if total_bytes > DEFINITIONS_BYTES:
-        unit = "bytes with those of the other databases"
+        unit = "bytes of definitions across all databases"
         raise reasons.definition_too_large(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
 
 
@@ -315,10 +342,13 @@ def _store_definition(working: WorkingState, result: SchemaResult, log_index: in
     return working.set_database(result.message)
 
 
-def migrate_data_to_schema(
-    working: WorkingState, result: SchemaResult, fills: IndexClusters, additions: IndexClusters, removals: IndexClusters
-) -> None:
-    """Remove the records and indexes that a schema change drops, and make the changes of `plan_index_changes`."""
+def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migration: IndexMigration) -> None:
+    """Bring the stored data in line with a schema change: update indexes, and delete dropped records and indexes.
+
+    New indexes are filled directly in the store, where they stay invisible until the definition is written, and are
+    cleared again on failure. Everything else becomes a pending change, which is flushed together with the definition.
+    """
+    fills, additions, removals = migration
     if not (fills or additions or removals or result.dropped_clusters or result.dropped_indexes):
         return
     engine = working.store.engine
@@ -326,6 +356,7 @@ def migrate_data_to_schema(
     for index, _ in fills:
         # Remove the entries of an earlier attempt that a crash interrupted.
         index_entries.clear_index(engine, database_id, index.id)
+
     batch = engine.create_batch()
     try:
         # Removals come first, so that they do not delete keys that are added below.
@@ -339,13 +370,15 @@ def migrate_data_to_schema(
         for index, _ in fills:
             index_entries.clear_index(engine, database_id, index.id)
         raise
+
     pending = working.pending
     pending.prefilled_batch = batch
     for cluster in result.dropped_clusters:
         begin, end = keys.get_cluster_range(database_id, cluster)
         pending.deleted_ranges.extend(((RECORDS, begin, end), (PAGES, begin, end)))
-        # Keep the next position: if the id is used again, the positions continue from there.
-        pending.set_counter(database_id, cluster, (pending.get_counter(database_id, cluster)[0], 0))
+        # Keep the next position, so that record ids stay unique if the record cluster id is reused.
+        next_position = pending.get_next_position(database_id, cluster)
+        pending.set_counter(database_id, cluster, (next_position, 0))
         pending.put(META, keys.checksum_key(database_id, cluster), None)
     for index_id in result.dropped_indexes:
         pending.deleted_ranges.append((INDEXES, *keys.get_index_range(database_id, index_id)))

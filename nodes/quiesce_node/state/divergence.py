@@ -1,4 +1,7 @@
-"""Which replicas differ from the majority. See docs/decisions/0084."""
+"""Tracks diverged replicas, whose data differs from the majority, and computes the digest used to compare replicas.
+
+A diverged replica serves no reads, but still votes in Raft. See docs/decisions/0084.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,11 @@ from quiesce_node.store.metadata import StoreState
 
 
 def apply_verification(state: StoreState, request: RecordVerificationRequest, log_index: int) -> DivergedNodes:
-    """Return the diverged replicas after the result of a verification, which is in the log at `log_index`.
+    """Return the new set of diverged replicas after applying a verification result.
+
+    The replicas were compared at log index `request.index`, and the result is committed at `log_index`. It can mark
+    nodes as diverged and clear nodes that match again. Nodes that are not voters are dropped from the set.
+    With `request.only_first`, the result is ignored if any member is already marked.
 
     Raises:
         ClusterDegraded: no voter would be left to serve reads.
@@ -22,19 +29,25 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
     if request.only_first and list_diverged_members(state):
         return state.diverged
     voters = set(membership.list_voter_ids(state.membership)) if state.membership is not None else set()
-    diverged_indexes = {
-        node: diverged_index
-        for node, diverged_index in state.diverged.named_at.items()
-        # Only a checkpoint from after the naming makes the node read all its records.
-        if node in voters and not (node in request.cleared_nodes and diverged_index <= request.index)
-    }
-    diverged_indexes.update(dict.fromkeys(voters.intersection(request.diverged_nodes), log_index))
-    if voters <= diverged_indexes.keys():
-        raise ClusterDegraded(detail="every voter would count as diverged, so no node would serve reads")
-    found_indexes = {node: state.diverged.found_at.get(node, 0) for node in diverged_indexes}
-    for node in voters.intersection(request.diverged_nodes):
-        found_indexes[node] = max(found_indexes[node], request.index or log_index)
-    return DivergedNodes(named_at=diverged_indexes, found_at=found_indexes)
+    newly_diverged = voters.intersection(request.diverged_nodes)
+
+    # For each diverged node, the index of the log entry that marked it. This is stored as `named_at`.
+    marked_at: dict[int, int] = {}
+    for node, marked_index in state.diverged.named_at.items():
+        # A node reads all its records only if it was marked before the checkpoint, so older results cannot clear it.
+        is_cleared = node in request.cleared_nodes and marked_index <= request.index
+        if node in voters and not is_cleared:
+            marked_at[node] = marked_index
+    for node in newly_diverged:
+        marked_at[node] = log_index
+    if voters <= marked_at.keys():
+        raise ClusterDegraded(detail="every voter would be marked as diverged, leaving no node to serve reads")
+
+    # For each node, the latest log index at which its data was seen to differ.
+    found_at = {node: state.diverged.found_at.get(node, 0) for node in marked_at}
+    for node in newly_diverged:
+        found_at[node] = max(found_at[node], request.index or log_index)
+    return DivergedNodes(named_at=marked_at, found_at=found_at)
 
 
 def list_diverged_members(state: StoreState) -> list[int]:

@@ -1,4 +1,8 @@
-"""The index entries that one write removes and adds. They are compared before and after the whole write."""
+"""Collects the index entries that one write adds and removes, and enforces uniqueness at the end of the write.
+
+Only the net difference is applied, so the operations in a write can, for example, swap two unique keys. The record
+that a unique key points to is called the key's holder.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +27,17 @@ class IndexChanges:
         # (index, record id) → (plan, entries before the request, entries now).
         self._touched: dict[tuple[int, bytes], tuple[IndexPlan, list[bytes], list[bytes]]] = {}
         self._added: list[_AddedKeys] = []
-        # For `find_holder`: the record that has got each unique key, and the pairs (key, record id) that have ended.
+        # For `find_holder`: the new holder of each unique key that this request has claimed.
         self._claimed: dict[bytes, bytes] = {}
+        # For `find_holder`: (key, former holder) for each unique key that this request has released.
         self._released: set[tuple[bytes, bytes]] = set()
 
     def replace_entries(self, index: IndexPlan, rid: bytes, old_keys: list[bytes], new_keys: list[bytes]) -> None:
-        """Record that the entries of a record in an index change from `old_keys` to `new_keys`."""
-        # Move the record to the end: in a DICTIONARY index, the last writer gets the key.
+        """Register that a record's keys in an index change from `old_keys` to `new_keys`."""
+        # Reinsert the record to move it to the end, because the last writer wins in a DICTIONARY index.
         earlier = self._touched.pop((index.id, rid), None)
-        self._touched[index.id, rid] = (index, old_keys if earlier is None else earlier[1], new_keys)
+        original_keys = old_keys if earlier is None else earlier[1]
+        self._touched[index.id, rid] = (index, original_keys, new_keys)
         if index.unique:
             for key in old_keys:
                 self._released.add((key, rid))
@@ -41,11 +47,13 @@ class IndexChanges:
                 self._claimed[key] = rid
 
     def find_holder(self, key: bytes, stored_holder: bytes | None) -> bytes | None:
-        """Return the record that has a unique key now. `stored_holder` had the key before the request."""
-        return self._claimed.get(key, None if (key, stored_holder) in self._released else stored_holder)
+        """Return the current holder of a unique key, or None. `stored_holder` is its holder before this request."""
+        if (key, stored_holder) in self._released:
+            stored_holder = None
+        return self._claimed.get(key, stored_holder)
 
     def add_entries(self, index: IndexPlan, entries: Iterable[tuple[bytes, list[bytes]]]) -> None:
-        """Record the entries of many records that had none in an index. Each item has the record id and its keys."""
+        """Register the entries of many records that are new to an index. Each item is (record id, keys)."""
         keys: list[bytes] = []
         rids: list[bytes] = []
         for rid, new_keys in entries:
@@ -54,14 +62,19 @@ class IndexChanges:
         self._added.append((index, keys, rids))
 
     def apply_to(self, write_set: WriteSet) -> None:
-        """Write the changes to the draft.
+        """Add the net index changes to a write set, and check uniqueness.
+
+        All removals are applied before any additions, so that one record can take a key that another has released.
 
         Raises:
             DuplicateKey: a unique key belongs to another record.
         """
         indexes = write_set.indexes
+        # Each item is (index, keys to add, the record id for each key).
         added = list(self._added)
+        # Each item is (unique key, the id of the record that no longer has it).
         released_keys: list[tuple[bytes, bytes]] = []
+        # `old` and `new` are a record's keys in one index before and after the write.
         for (_, rid), (index, old, new) in self._touched.items():
             for key in _subtract_keys(old, new):
                 if index.unique:
@@ -69,10 +82,11 @@ class IndexChanges:
                 else:
                     indexes[key] = None
                 if index.is_building:
-                    # The checkpoint of the build may still have this entry.
+                    # The build's checkpoint may still contain this entry. The tombstone stops it from being re-added.
                     indexes[tombstone_key(key, rid if index.unique else b"")] = b""
             new_keys = _subtract_keys(new, old)
             added.append((index, new_keys, [rid] * len(new_keys)))
+
         if released_keys:
             _release_unique_keys(write_set, released_keys)
         for index, new_keys, rids in _group_by_index(added):
@@ -93,8 +107,8 @@ def _group_by_index(added: list[_AddedKeys]) -> list[_AddedKeys]:
 
 
 def _release_unique_keys(write_set: WriteSet, released_keys: list[tuple[bytes, bytes]]) -> None:
-    """Remove the entry of each pair (key, record id), unless another record has taken the key in a DICTIONARY index."""
-    # One read in the order of the keys is much faster than a read for each key.
+    """Delete each (key, record id) entry, unless another record has since taken over the key in a DICTIONARY index."""
+    # One batched read in key order is much faster than a separate read for each key.
     holders = write_set.get_index_entries(sorted(key for key, _ in released_keys))
     for key, rid in released_keys:
         if holders[key] == rid:
@@ -102,7 +116,7 @@ def _release_unique_keys(write_set: WriteSet, released_keys: list[tuple[bytes, b
 
 
 def _claim_unique_keys(write_set: WriteSet, index: IndexPlan, keys: list[bytes], rids: list[bytes]) -> Changes:
-    """Return the unique keys with the records that get them. Raises DuplicateKey."""
+    """Assign each key to the corresponding record in `rids`, and return the new entries. Raises DuplicateKey."""
     holders = write_set.get_index_entries(keys)
     for key, rid in zip(keys, rids, strict=True):
         holder = holders[key]

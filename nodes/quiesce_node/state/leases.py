@@ -1,4 +1,8 @@
-"""The lease for a backup: which node it is for, whether that node is drained, and when it expires in log time. Pure."""
+"""The rules for leases. A lease is the time-limited right to drain one node, usually for a backup.
+
+A cluster has at most one lease. Its epoch, the log index at which it was granted, serves as a fencing token. Expiry is
+measured in log time, so that all replicas agree on it. These functions have no side effects.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,11 @@ MAX_TTL_MS = 24 * 3_600_000
 def grant_lease(
     current_lease: ReplicaLease | None, request: AcquireLeaseRequest, *, epoch: int, now_ms: int
 ) -> ReplicaLease:
-    """Return the lease for a request.
+    """Return a new lease on the requested node, which expires `request.ttl_ms` after the log time `now_ms`.
 
     Raises:
-        LeaseInUse: there is a lease already.
-        InvalidRequest: the request names no node, or the duration is not between 1 ms and one day.
+        LeaseInUse: a lease already exists.
+        InvalidRequest: the request specifies no node, or the duration is not between 1 ms and one day.
     """
     if current_lease is not None:
         expires = format_time(current_lease.expires_ms, UTC)
@@ -26,7 +30,7 @@ def grant_lease(
             node_id=current_lease.node_id, owner=current_lease.owner, reason=current_lease.reason, expires=expires
         )
     if not request.node_id:
-        raise InvalidRequest(detail="a lease needs a node")
+        raise InvalidRequest(detail="a lease request must specify a node")
     return ReplicaLease(
         node_id=request.node_id,
         owner=request.owner,
@@ -43,13 +47,13 @@ def renew_lease(current_lease: ReplicaLease | None, request: RenewLeaseRequest, 
     """Return the lease with its new expiry.
 
     Raises:
-        LeaseLost: the lease of that epoch has ended.
+        LeaseLost: the lease with that epoch has expired or was released.
         InvalidRequest: the duration is not between 1 ms and one day.
     """
     lease = ReplicaLease()
     lease.CopyFrom(require_lease_epoch(current_lease, request.epoch))
     if request.keep_serving:
-        # A late renewal must not drain the node again.
+        # The flag is never cleared, because a delayed renewal must not drain the node again.
         lease.keep_serving = True
     lease.expires_ms = now_ms + _validate_ttl(request.ttl_ms)
     return lease
@@ -59,7 +63,7 @@ def require_lease_epoch(lease: ReplicaLease | None, epoch: int) -> ReplicaLease:
     """Return the current lease if it has this epoch.
 
     Raises:
-        LeaseLost: it does not.
+        LeaseLost: there is no lease, or its epoch is different.
     """
     if lease is None or lease.epoch != epoch:
         raise LeaseLost(epoch=epoch)
@@ -67,7 +71,7 @@ def require_lease_epoch(lease: ReplicaLease | None, epoch: int) -> ReplicaLease:
 
 
 def get_drained_node_id(lease: ReplicaLease | None) -> int:
-    """Return the id of the node that a lease drains; 0: none."""
+    """Return the id of the node that a lease drains, or 0 if no node is drained."""
     return 0 if lease is None or lease.keep_serving else lease.node_id
 
 
@@ -78,5 +82,6 @@ def is_expired(lease: ReplicaLease | None, now_ms: int) -> bool:
 
 def _validate_ttl(ttl_ms: int) -> int:
     if not 0 < ttl_ms <= MAX_TTL_MS:
-        raise InvalidRequest(detail=f"a lease of {format_exact_duration(ttl_ms)} is not between 1 ms and one day")
+        duration = format_exact_duration(ttl_ms)
+        raise InvalidRequest(detail=f"the lease duration must be between 1 ms and one day, not {duration}")
     return ttl_ms

@@ -1,4 +1,8 @@
-"""Computes the replicated membership after a command. Pure."""
+"""The rules for membership changes: adding, promoting, removing and replacing nodes, and changing their addresses.
+
+The functions return a new `Membership` and never modify their arguments. Node ids are never reused, so a membership
+also lists the removed nodes. A membership of None means that the initial members have not been replicated yet.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ def list_voter_ids(membership: Membership) -> list[int]:
 
 
 def list_learner_ids(membership: Membership) -> list[int]:
-    """Return the ids of the nodes that have no vote yet, in ascending order."""
+    """Return the ids of the learners (non-voting members), in ascending order."""
     return [node.node_id for node in membership.nodes if node.learner]
 
 
 def adopt_initial_members(membership: Membership | None, initial_members: Membership) -> Membership:
-    """Return the replicated membership. If there is none yet, return the initial members, all with a vote.
+    """Return the existing membership or, if there is none yet, a new one in which all initial members are voters.
 
     Raises:
         InvalidRequest: there are no initial members or too many, or one has an invalid id or address.
@@ -38,8 +42,8 @@ def adopt_initial_members(membership: Membership | None, initial_members: Member
     ids = {node.node_id for node in nodes}
     if not 0 < len(nodes) == len(ids) <= MAX_NODES:
         raise InvalidRequest(
-            detail=f"a cluster needs 1 to {MAX_NODES} initial members with different ids; "
-            f"the request has {len(nodes)} members with {len(ids)} ids"
+            detail=f"a cluster needs 1 to {MAX_NODES} initial members with unique ids, "
+            f"but the request lists {len(nodes)} members with {len(ids)} distinct ids"
         )
     return _build_membership(nodes, Membership())
 
@@ -66,11 +70,11 @@ def _change_members(membership: Membership, change: MembershipChange) -> Members
         return _promote_learner(membership, change.promote)
     if kind == "remove":
         return _remove_member(membership, change.remove)
-    raise InvalidRequest(detail="the change of the members is empty")
+    raise InvalidRequest(detail="the membership change is empty")
 
 
 def change_addresses(membership: Membership | None, request: Membership) -> Membership:
-    """Return the membership with new addresses. Either all are changed or none.
+    """Return the membership with the new addresses of the nodes in `request`. Other nodes keep their addresses.
 
     Raises:
         InvalidRequest: an address is invalid, or the request has none.
@@ -83,17 +87,15 @@ def change_addresses(membership: Membership | None, request: Membership) -> Memb
     for node in request.nodes:
         _require_member(membership, node.node_id)
         addresses[node.node_id] = _build_validated_node(node.node_id, node.address).address
-    return _build_membership(
-        (
-            Membership.Node(node_id=node.node_id, address=addresses[node.node_id], learner=node.learner)
-            for node in membership.nodes
-        ),
-        membership,
-    )
+    nodes = [
+        Membership.Node(node_id=node.node_id, address=addresses[node.node_id], learner=node.learner)
+        for node in membership.nodes
+    ]
+    return _build_membership(nodes, membership)
 
 
 def find_unused_node_id(membership: Membership | None) -> int:
-    """Return an id that no node of this cluster ever had.
+    """Return a node id that has never been used in this cluster.
 
     Raises:
         MembershipChangeRefused: the cluster has not recorded its members yet.
@@ -107,7 +109,10 @@ def find_replacement(membership: Membership, node_id: int) -> NodeReplacement | 
 
 
 def plan_replacement(membership: Membership | None, node_id: int, address: str) -> list[MembershipChange]:
-    """Return the changes that remain to replace a node. An empty `address` stands for the address of the node.
+    """Return the membership changes that are still needed to replace a node: remove it, then add its successor.
+
+    Changes that were already made are omitted, so an interrupted replacement can be resumed. `address` is the
+    successor's address. If it is empty, the successor takes over the old node's address.
 
     Raises:
         UnknownNode, InvalidRequest, MembershipChangeRefused: one of the changes would be refused.
@@ -119,6 +124,7 @@ def plan_replacement(membership: Membership | None, node_id: int, address: str) 
             detail=f"node {node_id} already has a successor at {replacement.address}. To choose another address, "
             f"run `quiesce nodes replace {replacement.successor_id} --address {address}`"
         )
+
     member_ids = [node.node_id for node in membership.nodes]
     changes = []
     if node_id in member_ids:
@@ -126,7 +132,8 @@ def plan_replacement(membership: Membership | None, node_id: int, address: str) 
     if replacement.successor_id not in (*member_ids, *membership.removed):
         successor = Membership.Node(node_id=replacement.successor_id, address=replacement.address, learner=True)
         changes.append(MembershipChange(add=successor, replacement=replacement))
-    # The node must not be removed if its successor cannot be added.
+
+    # Validate with a dry run, because the node must not be removed if its successor cannot be added.
     for change in changes:
         membership = apply_change(membership, change)
     return changes
@@ -138,7 +145,7 @@ def _choose_successor(membership: Membership, node_id: int, address: str) -> Nod
         address = address or member.address
     elif not address:
         raise reasons.membership_change_refused(
-            detail=f"node {node_id} was removed, so its address is no longer known. Give it with --address"
+            detail=f"node {node_id} was removed, so its address is no longer known. Specify it with --address"
         )
     used_ids = _collect_used_ids(membership)
     successor_id = node_id
@@ -154,7 +161,7 @@ def _collect_used_ids(membership: Membership) -> set[int]:
 
 
 def build_unknown_node_error(membership: Membership, node_id: int) -> QuiesceError:
-    """Return the error for an id that no member has."""
+    """Return the error for a node id that is not a member."""
     return reasons.unknown_node(node_id=node_id, known=", ".join(str(node.node_id) for node in membership.nodes))
 
 
@@ -165,11 +172,11 @@ def _add_learner(membership: Membership, new_node: Membership.Node) -> Membershi
         raise reasons.node_id_taken(node_id=node.node_id, detail="a node with this id was removed")
     for other in membership.nodes:
         if other.node_id == node.node_id:
-            raise reasons.node_id_taken(node_id=node.node_id, detail=f"the member at {other.address} has this id")
+            raise reasons.node_id_taken(node_id=node.node_id, detail=f"it belongs to the member at {other.address}")
     if len(membership.nodes) >= MAX_NODES:
         raise reasons.membership_change_refused(
-            detail=f"a cluster has {MAX_NODES} nodes at most, learners among them, "
-            f"and this one has {len(membership.nodes)}"
+            detail=f"a cluster can have at most {MAX_NODES} nodes, including learners, "
+            f"and this cluster already has {len(membership.nodes)}"
         )
     return _build_membership((*membership.nodes, node), membership)
 
@@ -177,12 +184,12 @@ def _add_learner(membership: Membership, new_node: Membership.Node) -> Membershi
 def _promote_learner(membership: Membership, node_id: int) -> Membership:
     member = _require_member(membership, node_id)
     if not member.learner:
-        raise reasons.membership_change_refused(detail=f"node {node_id} already has a vote")
+        raise reasons.membership_change_refused(detail=f"node {node_id} is already a voter")
     voter_count = len(list_voter_ids(membership))
     if voter_count >= MAX_VOTERS:
         raise reasons.membership_change_refused(
-            detail=f"a cluster has {MAX_VOTERS} voting nodes at most, and this one has {voter_count}; "
-            f"node {node_id} stays a learner"
+            detail=f"a cluster can have at most {MAX_VOTERS} voting nodes, and this cluster already has {voter_count}, "
+            f"so node {node_id} remains a learner"
         )
     promoted = Membership.Node(node_id=node_id, address=member.address)
     return _build_membership((promoted if node.node_id == node_id else node for node in membership.nodes), membership)
@@ -214,9 +221,11 @@ def _require_member(membership: Membership, node_id: int) -> Membership.Node:
 
 def _build_validated_node(node_id: int, address: str) -> Membership.Node:
     if not 1 <= node_id <= MAX_NODE_ID:
-        raise InvalidRequest(detail=f"{node_id} is not a node id; a node id is a whole number from 1")
+        raise InvalidRequest(detail=f"node id {node_id} is out of range; it must be between 1 and {MAX_NODE_ID}")
     if len(address) > _MAX_ADDRESS_LENGTH:
-        raise InvalidRequest(detail=f"an address has {len(address)} characters; the limit is {_MAX_ADDRESS_LENGTH}")
+        raise InvalidRequest(
+            detail=f"the address is {len(address)} characters long; the limit is {_MAX_ADDRESS_LENGTH}"
+        )
     try:
         parsed = parse_node_address(f"node {node_id}", address)
     except InvalidConfiguration as error:
@@ -227,7 +236,7 @@ def _build_validated_node(node_id: int, address: str) -> Membership.Node:
 def _build_membership(
     nodes: Iterable[Membership.Node], previous: Membership, removed_ids: Iterable[int] = ()
 ) -> Membership:
-    """Return a membership in the order of the ids. Raises MembershipChangeRefused if two nodes share an address."""
+    """Return a membership sorted by node id. Raises MembershipChangeRefused if two nodes share an address."""
     by_address: dict[str, int] = {}
     ordered = sorted(nodes, key=lambda node: node.node_id)
     for node in ordered:

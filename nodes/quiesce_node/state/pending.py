@@ -1,4 +1,4 @@
-"""The changes of commands that have succeeded, and are not in the store yet. `working.py` explains the layers."""
+"""Buffers the changes of successful commands until they are flushed to the store. See `working.py` for the layers."""
 
 from __future__ import annotations
 
@@ -7,33 +7,34 @@ from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce_node.store import keys
 from quiesce_node.store.engine import FAMILIES, META, RECORDS, Batch, Engine
 
-# The new value of each key. None: the key is deleted.
+# Maps each key to its new value, or to None if the key is deleted.
 Changes = dict[bytes, bytes | None]
-# Stands for the value of a key that is not among the changes.
+# A sentinel for lookups in `Changes`, which distinguishes an unmodified key from a deleted key.
 UNCHANGED = object()
 
 
 class PendingChanges:
-    """The changes since the last write to the store."""
+    """The changes since the last flush. Reads see these changes first, and fall back to the store."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         self.families: dict[str, Changes] = {name: {} for name in FAMILIES}
-        # Total size of the changed index keys in bytes. A small log entry may change many of them.
+        # Total size of the changed index keys. Even a small log entry can change many keys.
         self.index_bytes = 0
-        # Total size of the records that replace stored ones. One small edge rewrites two vertices of any size.
+        # Total size of the rewritten records. Adding one small edge rewrites two vertices, which can be large.
         self.rewritten_bytes = 0
+        # (column family, begin, end) of each key range to delete.
         self.deleted_ranges: list[tuple[str, bytes, bytes]] = []
-        # A batch that was filled elsewhere, for changes that are too large to be kept here.
+        # A RocksDB batch that a command filled directly, because its changes are too large to buffer here.
         self.prefilled_batch: Batch | None = None
         # (next position, number of records) by (database, record cluster), as of the last command.
         self.counters: dict[tuple[int, int], tuple[int, int]] = {}
-        # (family, key, earlier value) of each change since `begin_command`, oldest first. None while no such command
-        # runs.
+        # The undo log: (column family, key, previous value) for each change since `begin_command`, oldest first.
+        # None between commands.
         self._undo: list[tuple[str, bytes, object]] | None = None
 
     def begin_command(self) -> None:
-        """Start to record what `roll_back` needs."""
+        """Start recording an undo log for `roll_back`."""
         self._undo = []
 
     def commit_command(self) -> None:
@@ -48,14 +49,14 @@ class PendingChanges:
             else:
                 self.families[family][key] = previous_value  # type: ignore[assignment]
         self._undo = None
-        # Ranges and the filled batch belong to the current command. Counters are read again from the remaining changes.
+        # Range deletions and the prefilled batch always belong to the current command. The counters are just a cache.
         self.deleted_ranges.clear()
         self.prefilled_batch = None
         self.counters.clear()
 
     @property
     def needs_flush(self) -> bool:
-        """Whether the current command has changes that later commands could neither read nor keep in `roll_back`."""
+        """Whether the current command made changes that later commands could not see, and would lose in `roll_back`."""
         return bool(self.deleted_ranges) or self.prefilled_batch is not None
 
     def drain_to_batch(self) -> Batch:
@@ -75,19 +76,19 @@ class PendingChanges:
         return batch
 
     def put(self, family: str, key: bytes, value: bytes | None) -> None:
-        """Change one key without a draft."""
+        """Set one key directly, without a `WriteSet`. A value of None deletes the key."""
         changes = self.families[family]
         if self._undo is not None:
             self._undo.append((family, key, changes.get(key, UNCHANGED)))
         changes[key] = value
 
     def get(self, family: str, key: bytes) -> bytes | None:
-        """Return the value of a key after the last command."""
+        """Return the current value of a key, including pending changes."""
         value = self.families[family].get(key, UNCHANGED)
         return self.engine.get(family, key) if value is UNCHANGED else value  # type: ignore[return-value]
 
     def get_record(self, key: bytes) -> bytes | None:
-        """Return the value of a record after the last command."""
+        """Return the current value of a record, including pending changes."""
         return self.get(RECORDS, key)
 
     def get_counter(self, database_id: int, cluster: int) -> tuple[int, int]:
@@ -100,13 +101,23 @@ class PendingChanges:
             self.counters[database_id, cluster] = counter
         return counter
 
+    def get_next_position(self, database_id: int, cluster: int) -> int:
+        """Return the position that the next new record in a record cluster will get."""
+        next_position, _ = self.get_counter(database_id, cluster)
+        return next_position
+
+    def get_record_count(self, database_id: int, cluster: int) -> int:
+        """Return the number of records in a record cluster."""
+        _, count = self.get_counter(database_id, cluster)
+        return count
+
     def set_counter(self, database_id: int, cluster: int, counter: tuple[int, int]) -> None:
         """Set (next position, number of records) of a record cluster."""
         self.counters[database_id, cluster] = counter
         self.put(META, keys.counters_key(database_id, cluster), keys.COUNTERS_VALUE.pack(*counter))
 
     def get_highest_version(self, database_id: int, cluster: int) -> int:
-        """Return the highest version that a write has seen in a record cluster. A new record has version 1."""
+        """Return the highest version ever written or deleted in a record cluster. New records start at version 1."""
         value = self.get(META, keys.highest_version_key(database_id, cluster))
         return 1 if value is None else keys.unpack_value(keys.VERSION_VALUE, value)[0]
 

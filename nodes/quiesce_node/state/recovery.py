@@ -1,6 +1,7 @@
-"""Applies the last steps of the recovery of a whole database: the owners of DICTIONARY keys, and the publication.
+"""Applies the final steps of recovering an entire database: setting the DICTIONARY key owners, and publishing it.
 
-Until then, the database is hidden and filled like that of an import. See core/quiesce_core/recovery/database.py.
+Until it is published, the database is hidden from clients and is loaded in the same way as an import. See
+core/quiesce_core/recovery/database.py.
 """
 
 from __future__ import annotations
@@ -26,30 +27,38 @@ from quiesce_node.store.engine import INDEXES, META
 
 
 def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
-    """Give keys of a DICTIONARY index to other records that have them, or to none.
+    """Point keys of a DICTIONARY index at the given records, or delete the keys for which no record is given.
+
+    Several records can contain the same DICTIONARY key, and the last writer owns it. The owner cannot be derived from
+    the records, so a recovery sets it explicitly while the database is still hidden.
 
     Raises:
         UnknownDatabase, DatabaseNotImporting: there is no such hidden database.
-        UnknownIndex, IndexNotMaintained, IndexNotBuilt, InvalidRequest: it has no such DICTIONARY index.
-        RecoveredDatabaseDiffers: an owner does not exist, or does not have its key.
-        BatchTooLarge: the keys of the owners exceed the budget of work.
+        UnknownIndex, IndexNotMaintained, IndexNotBuilt, InvalidRequest: there is no such DICTIONARY index.
+        RecoveredDatabaseDiffers: an owner does not exist, or does not contain the key.
+        BatchTooLarge: checking the owners would exceed the work budget.
     """
     schema = _get_hidden_schema(working, request.database)
     index = plan_index(schema.id, schema.get_queryable_index(request.index_name))
     if not index.replaces_duplicates:
-        raise InvalidRequest(detail=f"index `{index.name}` is no DICTIONARY")
+        raise InvalidRequest(detail=f"index `{index.name}` is not a DICTIONARY index")
     budget = WriteBudget(enforced=True)
-    budget.pay_for_request(len({(owner.cluster, owner.position) for owner in request.owners}), request.ByteSize())
-    collect_record_keys = cache(lambda *rid: set(_list_record_keys(working, schema, index, budget, *rid)))
+    owner_rids = {(owner.cluster, owner.position) for owner in request.owners}
+    budget.pay_for_request(len(owner_rids), request.ByteSize())
+
+    @cache
+    def collect_record_keys(cluster: int, position: int) -> set[bytes]:
+        return set(_list_record_keys(working, schema, index, budget, cluster, position))
+
     for owner in request.owners:
         key = index.prefix + owner.key
         rid = None
         if owner.HasField("cluster"):
-            # An entry without its record would look like a damaged store to every lookup.
+            # Lookups would report a damaged store if an entry had no matching record.
             if key not in collect_record_keys(owner.cluster, owner.position):
                 rid_text = keys.format_rid(owner.cluster, owner.position)
                 raise reasons.recovered_database_differs(
-                    detail=f"record {rid_text} lacks a key of index `{index.name}`"
+                    detail=f"record {rid_text} does not contain the key assigned to it in index `{index.name}`"
                 )
             rid = keys.ENTRY_RID.pack(owner.cluster, owner.position)
         working.pending.put(INDEXES, key, rid)
@@ -59,8 +68,13 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
 def _list_record_keys(
     working: WorkingState, schema: CompiledSchema, index: IndexPlan, budget: WriteBudget, cluster: int, position: int
 ) -> list[bytes]:
-    """Return the keys that a record has in an index. A missing record has none."""
-    plan = schema.get_cluster_plan(cluster) if cluster in schema.clusters and position <= MAX_POSITION else None
+    """Compute a stored record's keys in an index, and charge the work to `budget`.
+
+    Returns an empty list if the record does not exist, is not a document, or is not covered by the index.
+    """
+    if cluster not in schema.clusters or position > MAX_POSITION:
+        return []
+    plan = schema.get_cluster_plan(cluster)
     if plan is None or plan.read_fields is None or index.id not in {other.id for other in plan.indexes}:
         return []
     value = working.pending.get_record(keys.RECORD.pack(schema.id, cluster, position))
@@ -69,26 +83,27 @@ def _list_record_keys(
     _, kind, body = keys.split_record(value)
     if kind != RecordKind.RECORD_KIND_DOCUMENT:
         return []
+
     rid = keys.ENTRY_RID.pack(cluster, position)
     location = keys.format_rid(cluster, position)
     budget.pay_for_class(plan.prices)
     budget.pay_for_stored_record(len(value))
     budget.pay_for_document(body)
     budget.pay_for_search(len(plan.indexes))
-    values = plan.read_fields(body)[1]
+    _, values = plan.read_fields(body)
     budget.pay_for_keys(ClassPrices(0, [index], (), plan.field_positions), values, location, stored_before=True)
     return build_index_entries(index, values, plan.field_positions, rid, location)
 
 
 def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, log_index: int) -> None:
-    """Check a hidden database, and give it its name. All earlier changes must be in the store.
+    """Verify a recovered database, and make it available as `request.new_name`. The caller must flush first.
 
-    The database that has the name gets another one in the same step, if the request allows that.
+    If the name is taken and `request.replaced_name` is set, the existing database is renamed in the same command.
 
     Raises:
         UnknownDatabase, DatabaseNotImporting: there is no such hidden database.
         InvalidDatabaseName, DatabaseExists, DatabaseImporting: a name is invalid or taken.
-        RecoveredDatabaseDiffers: the records do not have the expected numbers or checksums.
+        RecoveredDatabaseDiffers: the record counts or checksums do not match the snapshot.
     """
     schema = _get_hidden_schema(working, request.database)
     _check_records(working, schema, request)
@@ -114,7 +129,7 @@ def _check_records(working: WorkingState, schema: CompiledSchema, request: Publi
     name = request.new_name
     stored = {
         (name, cluster): RecordTally(
-            pending.get_counter(schema.id, cluster)[1],
+            pending.get_record_count(schema.id, cluster),
             pending.get(META, keys.checksum_key(schema.id, cluster)) or EMPTY_CHECKSUM,
         )
         for cluster in schema.clusters
@@ -125,7 +140,7 @@ def _check_records(working: WorkingState, schema: CompiledSchema, request: Publi
 
 
 def _put_into_service(working: WorkingState, schema: CompiledSchema, name: str, log_index: int) -> None:
-    """Give a database a free name. Its records stay where they are, because their keys have its id."""
+    """Rename a database and set it online. No records move, because their keys contain the database id."""
     check_database_name(name)
     if name in working.state.databases or SYSTEM in (name, schema.name):
         raise DatabaseExists(database=SYSTEM if schema.name == SYSTEM else name)

@@ -1,7 +1,9 @@
-"""The state machine of the log: applies the commands of each committed entry to the store exactly once.
+"""The state machine that Raft's applier drives: applies each committed log entry to the store exactly once.
 
-It also takes the checkpoints of this node. Each has a directory named after the epoch of the lease under which it was
-taken.
+Changes are buffered, and are flushed together with the applied index, so that a restart resumes at the right command.
+
+This module also takes the node's checkpoints. A checkpoint for a backup belongs to a lease, and its directory is named
+after the lease's epoch.
 """
 
 from __future__ import annotations
@@ -29,17 +31,17 @@ from quiesce_node.store import keys
 from quiesce_node.store.engine import close_on_error
 from quiesce_node.store.store import Store, StoreFileSystem
 
-# After this many bytes of entries, the changes are written to the store. rocksdict holds the interpreter lock during a
-# write, about 10 ms for each MiB.
+# Flush to the store after this many bytes of log entries. Batches must stay small, because rocksdict holds the GIL
+# during a write, for about 10 ms per MiB.
 FLUSH_BYTES = 1 << 20
-# After this many bytes of index keys they are written too, even in the middle of an entry.
+# Also flush after this many bytes of index keys, even in the middle of an entry.
 FLUSH_INDEX_BYTES = 1 << 20
-# The same for rewritten records. It exceeds the largest record, so that the edges at one vertex share a write.
+# Likewise for rewritten records. This exceeds the record size limit, so that many edges at one vertex share a flush.
 FLUSH_REWRITTEN_BYTES = 16 << 20
-# After this many entries or bytes, the store is synced. After a power failure, a node applies about that much again.
+# Sync the store after this many entries or bytes. This roughly bounds how much is reapplied after a power failure.
 SYNC_ENTRIES = 65_536
 SYNC_BYTES = 16 << 20
-# A replica can be compared with another one that lags by fewer comparisons than this.
+# The number of recent digests to keep. A replica that lags by this many comparisons can no longer be compared.
 _KEPT_DIGESTS = 8
 
 
@@ -47,8 +49,8 @@ class ReplicatedState:
     """The state machine in `<directory>/store`, with its checkpoints in `<directory>/checkpoints`.
 
     Only the applier's thread may call `apply`, `install_checkpoint` and `sync_applied_entries`. Any thread may call
-    `create_checkpoint` and use the views of the store. The callbacks run on the applier's thread, after the store has
-    the change that they report.
+    `create_checkpoint` or use store views. Callbacks run on the applier's thread, after the change that they report has
+    been written to the store.
 
     Raises:
         DirectoryInUse, DamagedStore, DiskFailed: the store cannot be opened.
@@ -56,30 +58,33 @@ class ReplicatedState:
     """
 
     def __init__(self, directory: Path, node_id: int, files: StoreFileSystem | None = None) -> None:
+        """Open the Raft state machine's store, and delete the checkpoints that do not belong to the current lease."""
         files = files or StoreFileSystem()
         self.node_id = node_id
         self.on_lease_changed: Callable[[ReplicaLease | None], None] = lambda _: None
+        # Called with the lease epoch and the log position after a checkpoint is taken.
         self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
+        # Measures the time spent applying each user's commands.
         self.stopwatch = UserStopwatch()
-        # When the last write of a client was applied, on the monotonic clock. No replicated state depends on it.
+        # When the last client write was applied, on the monotonic clock. No replicated state depends on it.
         self.last_client_write_s = -math.inf
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
         # Called before applied entries are written to the store. It may block.
         self.before_write: Callable[[], None] = lambda: None
-        # The digests at the latest comparisons, by log index. It is replaced as a whole, so any thread may read it.
+        # The digests from recent replica comparisons, by log index. Never modified in place, so any thread may read it.
         self.digests: Mapping[int, bytes] = {}
-        # The log index of the last checkpoint that was installed since the start.
+        # The log index of the last checkpoint that this process installed, or 0.
         self.installed_index = 0
         self.store = Store(directory / "store", files)
         self.checkpoints = Checkpoints(directory / "checkpoints", files)
-        # Held while entries are applied, so that a checkpoint for another node is taken between two calls.
+        # Held during `apply`, so that other threads can only take checkpoints between calls.
         self._lock = threading.Lock()
         with close_on_error(self.store.close):
             self._working = WorkingState(self.store)
         # The log position of a checkpoint that must be taken as soon as its entry is applied.
-        self._log_position: CheckpointPosition | None = None
+        self._pending_checkpoint: CheckpointPosition | None = None
         # Entries and bytes that were applied since the last sync of the store.
         self._unsynced_entries = 0
         self._unsynced_bytes = 0
@@ -89,30 +94,30 @@ class ReplicatedState:
 
     @property
     def applied(self) -> tuple[int, int]:
-        """Index and term of the last entry whose effects are all in the store."""
+        """The index and term of the last entry that has been fully written to the store."""
         return self.store.state.applied
 
     @property
     def membership(self) -> Membership | None:
-        """The membership as of the last applied entry, or None if none is replicated yet. Must not be changed."""
+        """The membership as of the last applied entry, or None if none has been replicated yet. Do not modify it."""
         return self.store.state.membership
 
     @property
     def level(self) -> ClusterLevel:
-        """The level of the cluster as of the last applied entry. Must not be changed."""
+        """The cluster level as of the last applied entry. Do not modify it."""
         return self.store.state.level
 
     def get_session_owner(self, session_id: int) -> str:
-        """Return the user that has opened a session; empty if this is not known."""
+        """Return the user who opened a session, or an empty string if unknown."""
         return self._working.sessions.get_owner(session_id)
 
     def read_outcome(self, session_id: int, sequence: int) -> Outcome | None:
-        """Return the stored outcome of a write with the digest of its request, or None. Any thread may call this.
+        """Return a write's stored outcome, including the request digest, or None. Any thread may call this.
 
         Raises:
             StoreClosed, DamagedStore, DiskFailed: the store cannot be read.
         """
-        # Nearly all writes are new, and need no view.
+        # Check in memory before opening a view, because almost all writes are not retries.
         if not self._working.sessions.has_outcome(session_id, sequence):
             return None
         key = keys.outcome_key(session_id, sequence)
@@ -121,19 +126,24 @@ class ReplicatedState:
         return Outcome.FromString(rows[key]) if key in rows else None
 
     def is_future_session(self, session_id: int) -> bool:
-        """Return whether the id of a session belongs to an entry that is not applied yet."""
-        return session_id >> SESSION_NUMBER_BITS > self.applied[0]
+        """Return whether a session id refers to a log entry that this node has not applied yet."""
+        opening_index = session_id >> SESSION_NUMBER_BITS
+        applied_index, _ = self.applied
+        return opening_index > applied_index
 
     def compute_work_limit(self, user: str) -> int:
-        """Return the `work_limit` for a write of a user that is proposed now."""
+        """Return the `work_limit` for a write that this user proposes now."""
         return self._working.user_work.compute_limit(user)
 
     def apply(
         self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None = None
     ) -> list[tuple[int, Outcome]]:
-        """Apply entries in order. Return (proposal_id, outcome) of each command, or of those in `awaited_ids`.
+        """Apply committed log entries in order, and write their effects to the store in batches.
 
-        Entries that were applied already are skipped. After any of these errors the state must be opened again.
+        Entries that were already applied are skipped. If an entry requests a checkpoint, it is taken immediately after
+        that entry. Returns (proposal id, outcome) for the commands in `awaited_ids`, or for all commands if it is None.
+
+        After any of the following errors, the state must be reopened.
 
         Raises:
             DamagedStore: the store is damaged, or an entry is missing or cannot be decoded.
@@ -144,23 +154,27 @@ class ReplicatedState:
         with self._lock:
             unflushed_bytes = 0
             for entry in entries:
-                if entry.index <= self._working.state.applied[0]:
+                applied_index, _ = self._working.state.applied
+                if entry.index <= applied_index:
                     continue
                 self._apply_entry(entry, awaited_ids, outcomes)
                 unflushed_bytes += len(entry.data)
                 self._unsynced_entries += 1
                 self._unsynced_bytes += len(entry.data)
-                if self._log_position is not None:
+                if self._pending_checkpoint is not None:
                     self._create_checkpoint()
                     unflushed_bytes = 0
                 elif unflushed_bytes >= FLUSH_BYTES:
                     self.before_write()
                     self._working.flush()
                     unflushed_bytes = 0
-            if self._working.state is not self.store.state:
+
+            has_unflushed_changes = self._working.state is not self.store.state
+            if has_unflushed_changes:
                 self.before_write()
                 self._working.flush()
             self.stopwatch.switch_user(None)
+
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:
             self.sync_applied_entries()
         self._notify_lease_change()
@@ -177,24 +191,26 @@ class ReplicatedState:
             return CheckpointMetadata(*self.store.state.applied, self.membership)
 
     def install_checkpoint(self, directory: Path) -> None:
-        """Replace the state with such a copy. Its directory is moved. Open views keep the old state.
+        """Replace the state with the checkpoint in `directory`, which is moved. Open views keep seeing the old state.
 
         Raises:
-            DamagedStore: it is not a valid copy. The old state stays.
-            NodeBelowLevel: it needs a newer version of this program. The old state stays.
+            DamagedStore: the checkpoint is invalid. The old state is kept.
+            NodeBelowLevel: the checkpoint needs a newer version of this program. The old state is kept.
             DiskFailed: a disk operation failed, or the disk is full.
         """
         with self._lock:
             self.store.replace_with_checkpoint(directory)
             self._working = WorkingState(self.store)
-            self._log_position = None
+            self._pending_checkpoint = None
             self.digests = {}
             self.installed_index = self.applied[0]
         self._notify_lease_change()
         self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     def start_new_cluster(self, index: int, term: int, members: Membership) -> None:
-        """Make the current state the first state of a new cluster, at (`index`, `term`), without lease and changes.
+        """Turn the current state into the initial state of a new cluster, at log position (`index`, `term`).
+
+        The lease, the list of diverged nodes and the change log are discarded.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
@@ -202,16 +218,16 @@ class ReplicatedState:
         with self._lock:
             self._working.set_lease(None)
             self._working.set_membership(members)
-            # The new cluster uses the node ids again.
+            # The new cluster reuses the node ids.
             self._working.set_diverged(DivergedNodes())
-            # Its positions belong to the old cluster's history.
+            # The positions in the change log refer to the old cluster's history.
             change_log.delete_change_log(self._working)
             self._working.set_applied(index, term)
             self._working.flush()
         self._notify_lease_change()
 
     def sync_applied_entries(self) -> int:
-        """Make all applied entries durable, and return the last index. Only later entries are still needed in the log.
+        """Make all applied entries durable, and return the last index. The Raft log is not needed up to that index.
 
         Raises:
             DiskFailed: a disk operation failed.
@@ -229,12 +245,16 @@ class ReplicatedState:
     def _apply_entry(
         self, entry: CommittedEntry, awaited_ids: Container[int] | None, outcomes: list[tuple[int, Outcome]]
     ) -> None:
+        """Apply the commands of the next log entry to the working state, and append awaited outcomes to `outcomes`.
+
+        If a command requires this node to take a checkpoint, its position is left in `_pending_checkpoint` for `apply`.
+        """
         working = self._working
         commands_done = working.state.commands_applied
-        last_index = working.state.applied[0]
+        last_index, _ = working.state.applied
         if last_index and entry.index != last_index + 1:
             raise DamagedStore(
-                path=self.store.directory, detail=f"entry {last_index + 1} is missing before {entry.index}"
+                path=self.store.directory, detail=f"log entry {last_index + 1} is missing before entry {entry.index}"
             )
         try:
             commands = decode_commands(entry.data, entry.index, self.node_id) if entry.data else ()
@@ -242,31 +262,36 @@ class ReplicatedState:
             raise DamagedStore(path=self.store.directory, detail=f"entry {entry.index}: {error}") from error
         if any(command.write.database not in ("", SYSTEM) for command in commands):
             self.last_client_write_s = time.monotonic()
-        after_drain = False
+
+        follows_lease_request = False
         has_comparison = False
         for number, command in enumerate(commands):
-            position = CommandPosition(entry.index, entry.term, number, after_drain)
-            after_drain = after_drain or command.HasField("acquire_lease")
+            position = CommandPosition(entry.index, entry.term, number, follows_lease_request)
+            follows_lease_request = follows_lease_request or command.HasField("acquire_lease")
             has_comparison = has_comparison or command.HasField("compare_replicas")
-            # If a crash interrupted the entry, the store has the effects of its first commands already.
+            # If a crash interrupted this entry, its first commands are already in the store.
             if number < commands_done:
                 continue
+
             if command.user != self.stopwatch.user:
                 self.stopwatch.switch_user(command.user)
             outcome = apply_command(working, command, position)
-            # A node that catches up applies thousands of commands at once, and each outcome may have megabytes.
+            # Drop outcomes that are not awaited. A node that is catching up applies thousands of commands in one
+            # call, and each outcome can be megabytes in size.
             if awaited_ids is None or command.proposal_id in awaited_ids:
                 outcomes.append((command.proposal_id, outcome))
             if outcome.HasField("log_position") and (
                 self._has_lease() or (command.checkpoint.verify and self._should_checkpoint_for_verification())
             ):
-                self._log_position = outcome.log_position
+                self._pending_checkpoint = outcome.log_position
             pending = working.pending
             if pending.index_bytes >= FLUSH_INDEX_BYTES or pending.rewritten_bytes >= FLUSH_REWRITTEN_BYTES:
                 working.flush(commands_done=number + 1)
+
         working.set_applied(entry.index, entry.term)
-        if self._log_position is not None and self._get_lease_epoch() != self._log_position.epoch:
-            self._log_position = None
+        if self._pending_checkpoint is not None and self._get_lease_epoch() != self._pending_checkpoint.epoch:
+            # A later command in this entry ended the lease, so the checkpoint is no longer needed.
+            self._pending_checkpoint = None
         if has_comparison:
             self._record_digest(entry.index)
 
@@ -276,9 +301,9 @@ class ReplicatedState:
         self.digests = dict(digests[-_KEPT_DIGESTS:])
 
     def _create_checkpoint(self) -> None:
-        """Write the state as of the checkpoint's entry, and keep a checkpoint of it under its epoch."""
-        log_position = self._log_position
-        self._log_position = None
+        """Flush the state as of the entry that requested a checkpoint, and take the checkpoint for its lease epoch."""
+        log_position = self._pending_checkpoint
+        self._pending_checkpoint = None
         self._working.flush()
         if log_position is not None:
             hit_failpoint("node.checkpoint.applied")
@@ -311,19 +336,19 @@ class ReplicatedState:
 
 
 class UserStopwatch:
-    """Adds up the time of the apply for each user. No replicated state depends on it.
+    """Measures the time spent applying each user's commands. No replicated state depends on it.
 
-    A write to the store counts for the user of the last command. Any thread may read `seconds`.
+    The time for a flush is charged to the user of the last command. Any thread may read `seconds`.
     """
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
-        # None: the stopwatch stands still.
+        # The user who is currently being charged, or None while the stopwatch is stopped.
         self.user: str | None = None
         self._switched_at_s = 0.0
 
     def switch_user(self, user: str | None) -> None:
-        """Count the time from now on for another user."""
+        """Charge the elapsed time to the current user, and start timing `user`. None stops the stopwatch."""
         now_s = time.monotonic()
         if self.user is not None:
             self.seconds[self.user] = self.seconds.get(self.user, 0.0) + now_s - self._switched_at_s
@@ -332,7 +357,7 @@ class UserStopwatch:
 
 
 class Checkpoints:
-    """The directories `<data>/checkpoints/<epoch>`. Each is complete or absent."""
+    """Manages the checkpoint directories `<data>/checkpoints/<epoch>`. Each is either complete or absent."""
 
     def __init__(self, directory: Path, files: StoreFileSystem) -> None:
         self.directory = directory
@@ -346,8 +371,8 @@ class Checkpoints:
         """
         directory = self.get_path(epoch)
         self._files.remove_tree(directory)
-        # The store must not stop for longer. After a power failure, `DataDirectory.find_checkpoint` ignores the
-        # checkpoint.
+        # A durable checkpoint would block the store for too long. Skipping the sync is safe, because
+        # `DataDirectory.find_checkpoint` ignores the checkpoint after a power failure.
         store.create_checkpoint(directory, durable=False)
 
     def list_epochs(self) -> list[int]:
@@ -359,7 +384,7 @@ class Checkpoints:
         return self.directory / str(epoch)
 
     def remove_all_except(self, epoch: int | None) -> None:
-        """Remove the checkpoints of all other epochs, and incomplete ones that a crash left. None: remove all."""
+        """Remove all checkpoints except the one for `epoch`, including incomplete checkpoints left by a crash."""
         for entry in self._files.list_directories(self.directory):
             if entry.name != str(epoch):
                 self._files.remove_tree(entry)

@@ -1,7 +1,8 @@
-"""The role of a cluster: which commands a standby and a demoted cluster refuse, and how the role changes.
+"""Enforces and changes the cluster's replication role: primary, standby, or demoted (a primary that is handing over).
 
-The state machine checks the role, and not the leader's handlers. So no write follows a demotion in the log, even if it
-was proposed before. A cluster becomes a standby only by a restore. See docs/decisions/0180.
+Only a primary accepts changes to user data. The role is checked in the state machine rather than in the leader's
+request handlers, so no write can take effect after a demotion, even if it was proposed earlier. A cluster can only
+become a standby through a restore. See docs/decisions/0180.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ _DATA_COMMANDS = frozenset(
 
 
 def check_role_allows(replication: Replication, command: Command) -> None:
-    """Raise ReadOnlyCluster if the role of the cluster forbids a command."""
+    """Raise ReadOnlyCluster if the cluster's role forbids a command."""
     if replication.role == CLUSTER_ROLE_PRIMARY:
         return
-    # The coordinators keep their state there.
+    # The system database is always writable, because the coordinators keep their state in it.
     if SYSTEM in (command.write.database, command.create_database.name, command.alter_schema.database):
         return
     changes_data = command.WhichOneof("command") in _DATA_COMMANDS
     if replication.role == CLUSTER_ROLE_STANDBY:
-        # The change log would lack the changes from the archive.
+        # A standby cannot enable its change log, which would be missing the changes replayed from the archive.
         if changes_data or command.set_change_log.enabled:
             raise build_read_only_error(replication)
     elif changes_data or command.HasField("build_index"):
@@ -49,10 +50,10 @@ def check_role_allows(replication: Replication, command: Command) -> None:
 
 
 def change_role(working: WorkingState, command: Command, position: ChangePosition) -> None:
-    """Demote or promote the cluster, or cancel its demotion. A repeated request changes nothing.
+    """Demote the cluster, promote it, or cancel its demotion. Repeating a request has no further effect.
 
     Raises:
-        RoleChangeRefused: the cluster has another role than the request needs.
+        RoleChangeRefused: the request is not valid for the cluster's current role.
     """
     request = command.change_role
     replication = Replication()
@@ -60,6 +61,7 @@ def change_role(working: WorkingState, command: Command, position: ChangePositio
     if request.HasField("demote"):
         _demote(working, replication, request.demote.successor_id, position)
     elif request.HasField("promote"):
+        # Promoting a staging standby is only a rehearsal, which does not continue the primary's history.
         takes_over = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
         _promote(working, replication, forced=request.promote.forced)
         if takes_over:
@@ -67,7 +69,7 @@ def change_role(working: WorkingState, command: Command, position: ChangePositio
     elif request.HasField("cancel_demotion"):
         _cancel_demotion(replication, request.cancel_demotion)
     else:
-        raise InvalidRequest(detail="the change of the role is empty")
+        raise InvalidRequest(detail="the role change is empty")
     working.set_replication(replication)
 
 
@@ -79,7 +81,8 @@ def _demote(working: WorkingState, replication: Replication, successor_id: str, 
         replication.role = CLUSTER_ROLE_DEMOTED
         replication.demoted_at.CopyFrom(position.to_message())
         if working.state.change_log is not None:
-            # The event proves the token to the standby. It also makes the archiver write its next file at once.
+            # The standby verifies the promotion token against this event. The event also makes the archiver write its
+            # next file immediately.
             change_log.append_event(working, position, LogEvent(demoted=True))
 
 
@@ -87,13 +90,14 @@ def _cancel_demotion(replication: Replication, expected: Replication) -> None:
     if replication.role == CLUSTER_ROLE_STANDBY:
         raise reasons.role_change_refused(detail="this cluster is a standby. Cancel the demotion on its primary")
     if replication.role == CLUSTER_ROLE_DEMOTED and replication != expected:
-        raise reasons.role_change_refused(detail="the demotion has changed meanwhile. Check `quiesce status`")
+        raise reasons.role_change_refused(detail="the demotion was modified concurrently")
     replication.role = CLUSTER_ROLE_PRIMARY
     replication.successor_id = ""
     replication.ClearField("demoted_at")
 
 
 def _promote(working: WorkingState, replication: Replication, *, forced: bool) -> None:
+    """Make a standby the primary. A forced promotion skips the ids and versions that lost writes may have used."""
     if replication.role == CLUSTER_ROLE_DEMOTED:
         raise reasons.role_change_refused(detail="this cluster is demoted. Promote its standby")
     if replication.role == CLUSTER_ROLE_STANDBY:

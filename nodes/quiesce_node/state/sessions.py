@@ -1,14 +1,14 @@
-"""Client sessions: a write that is sent twice is applied once, and gets the same answer twice.
+"""Client sessions make writes idempotent: a write that is sent twice is applied once, and gets the same response twice.
 
-`WriteRequest` in records.proto specifies the sequence numbers.
+A client numbers its writes within a session, as specified by `WriteRequest` in records.proto. The outcome of each write
+is kept until the client acknowledges it, or until a limit or the session's expiry evicts it.
 
-Memory holds the sequence numbers that have an outcome, and the store holds the outcomes. The memory is rebuilt from the
-store, so a restart changes nothing.
+The outcomes live in the store, and only their sequence numbers and sizes are held in memory. The in-memory state is
+rebuilt from the store, so a restart does not affect any result.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -25,18 +25,18 @@ from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
 
-# In log time.
+# A session expires after being idle for this long, measured in log time.
 EXPIRES_AFTER_MS = 3_600_000
 MAX_OUTCOMES = SESSION_OUTCOMES
 MAX_SESSIONS = SESSIONS
-# The id of a session is the index of the entry that opens it, followed by the number of the command in these bits.
+# A session id is the index of the entry that opened it, followed by the command number in this many low bits.
 SESSION_NUMBER_BITS = 16
 _DIGEST_BYTES = 16
 
 
 @dataclass(slots=True)
 class _Share:
-    """The sessions of one user, the least recently used first, and the number and size of their outcomes."""
+    """One user's sessions, least recently used first, with the total number and size of their outcomes."""
 
     sessions: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
     outcome_count: int = 0
@@ -45,23 +45,23 @@ class _Share:
 
 @dataclass(slots=True)
 class _Session:
-    # The user that has opened the session; empty: none.
+    # The user who opened the session, or an empty string if there was none.
     owner: str
     last_used_ms: int
-    # Writes with a sequence up to this one are refused. Their outcomes are deleted.
+    # Outcomes up to this sequence number have been deleted, so writes with those numbers are rejected.
     discarded_through: int = 0
-    # The sequences whose outcomes are kept, with the size of each outcome in bytes.
+    # The size in bytes of each stored outcome, by sequence number.
     outcome_sizes: dict[int, int] = field(default_factory=dict)
 
 
 def encode_canonical(request: WriteRequest) -> bytes:
-    """Return a write and its number in bytes that do not depend on the protobuf library of the client.
+    """Encode a write in a canonical form that is the same for every retry and for every protobuf library.
 
-    All protobuf libraries encode the fields of a message without maps in the order of their numbers. A test compares
-    the digest of a sample with a constant, because nodes of different versions must agree.
+    This relies on all protobuf libraries encoding a message without maps in field number order. A test pins the digest
+    of a sample request, because nodes of different versions must agree on it.
     """
-    # A retry may acknowledge more answers. The two ids do not change what the write does.
-    # The fields are cleared in place: a copy of a large request is expensive.
+    # Leave out `acknowledged_through`, which a retry may advance, and two ids that do not change the write's effect.
+    # They are cleared in place and then restored, because copying a large request is expensive.
     cleared_values = request.acknowledged_through, request.database_id, request.statement_id
     request.acknowledged_through = request.database_id = request.statement_id = 0
     encoded = request.SerializeToString(deterministic=True)
@@ -75,25 +75,25 @@ def compute_request_digest(encoded: bytes) -> bytes:
 
 
 def check_same_request(request: WriteRequest, digest: bytes) -> None:
-    """Raise SequenceReused if the kept outcome with this digest belongs to a different request."""
-    # A request without operations asks for the outcome itself.
+    """Raise SequenceReused if `digest`, taken from a stored outcome, belongs to a different request."""
+    # A request without operations only asks for the stored outcome, so there is nothing to compare.
     if request.operations and digest != compute_request_digest(encode_canonical(request)):
         raise reasons.sequence_reused(session_id=request.session_id, sequence=request.sequence)
 
 
 class Sessions:
-    """All open sessions, the least recently used first.
+    """All open sessions, least recently used first.
 
-    At a limit, the user who holds most loses a session.
+    When a cluster-wide limit is reached, a session is evicted from the user with the largest share.
     """
 
     def __init__(self, pending: PendingChanges) -> None:
         self._pending = pending
-        # Changes of sessions are never rolled back, so they need no record of the earlier values.
+        # Session changes are never rolled back, so they bypass the undo log.
         self._changes = pending.families[META]
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         self._shares: dict[str, _Share] = {}
-        # Number and total size of the kept outcomes of all sessions.
+        # The number and total size of the stored outcomes across all sessions.
         self._outcome_count = 0
         self._outcome_bytes = 0
         self._load_sessions()
@@ -102,7 +102,7 @@ class Sessions:
         return len(self._sessions)
 
     def open(self, session_id: int, owner: str, now_ms: int) -> OpenSessionResponse:
-        """Open a session for a user. At the limit, close the least recently used one."""
+        """Open a session. At the session limit, first evict the least recently used session of the heaviest user."""
         if len(self._sessions) >= MAX_SESSIONS:
             candidates = self._find_largest_share(lambda share: len(share.sessions))
             if (evicted_id := _find_least_recently_used(candidates)) is not None:
@@ -124,24 +124,25 @@ class Sessions:
         self._outcome_bytes += size_bytes
 
     def _find_largest_share(self, measure: Callable[[_Share], int]) -> Mapping[int, _Session]:
-        """Return the sessions of the user who holds most. The name decides a tie, as it would after a restart."""
-        return max(self._shares.items(), key=lambda pair: (measure(pair[1]), pair[0]))[1].sessions
+        """Return the sessions of the user with the largest share. Ties go by name, which is stable across restarts."""
+        user = max(self._shares, key=lambda name: (measure(self._shares[name]), name))
+        return self._shares[user].sessions
 
     def get_owner(self, session_id: int) -> str:
-        """Return the user that has opened a session. Any thread may call this.
+        """Return the user who opened a session. Any thread may call this.
 
-        Empty: the session is unknown, or a cluster without users has opened it.
+        Returns an empty string if the session is unknown, or was opened while the cluster had no users.
         """
         session = self._sessions.get(session_id)
         return "" if session is None else session.owner
 
     def has_outcome(self, session_id: int, sequence: int) -> bool:
-        """Return whether the outcome of a write is kept. Any thread may call this."""
+        """Return whether an outcome is stored for a write. Any thread may call this."""
         session = self._sessions.get(session_id)
         return session is not None and sequence in session.outcome_sizes
 
     def expire_idle(self, now_ms: int) -> None:
-        """Close the sessions that were unused for too long."""
+        """Close the sessions that have been idle for too long."""
         while self._sessions:
             session_id, session = next(iter(self._sessions.items()))
             if session.last_used_ms + EXPIRES_AFTER_MS > now_ms:
@@ -149,20 +150,20 @@ class Sessions:
             self._delete_session(session_id)
 
     def find_earlier_outcome(self, request: WriteRequest) -> Outcome | None:
-        """Return the outcome that is kept for the request's sequence number, or None if the number is unused.
+        """Return the stored outcome for the request's sequence number, or None if the number has not been used yet.
 
-        The outcome still has its digest, for `check_same_request`.
+        The outcome includes the original request's digest, for `check_same_request`.
 
         Raises:
-            SessionExpired: the session is not known.
-            OutcomeForgotten: the number is closed and its outcome is deleted.
+            SessionExpired: the session does not exist.
+            OutcomeForgotten: the outcomes up to this sequence number have been discarded.
             InvalidRequest: the request has no sequence number.
         """
         session = self._sessions.get(request.session_id)
         if session is None:
             raise reasons.session_expired(session_id=request.session_id)
         if request.sequence == 0:
-            raise InvalidRequest(detail="a write in a session needs a sequence, counted from 1")
+            raise InvalidRequest(detail="a write in a session needs a sequence number of 1 or higher")
         if request.sequence in session.outcome_sizes:
             encoded = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
             return Outcome.FromString(encoded or b"")
@@ -171,11 +172,11 @@ class Sessions:
         return None
 
     def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:
-        """Store the outcome of a write with its digest. Delete the outcomes that the client has received.
+        """Store a write's outcome for retries, then discard the outcomes that are acknowledged or exceed a limit.
 
-        `encoded` is the request from `encode_canonical`.
+        `encoded` is the result of `encode_canonical`. Its digest is stored too, to detect a reused sequence number.
         """
-        # Each read of a message's field creates an object.
+        # Read these only once, because every access to a protobuf field creates an object.
         session_id = request.session_id
         sequence = request.sequence
         session = self._sessions[session_id]
@@ -183,6 +184,7 @@ class Sessions:
         self._sessions.move_to_end(session_id)
         share.sessions.move_to_end(session_id)
         session.last_used_ms = now_ms
+
         key = keys.outcome_key(session_id, sequence)
         outcome.request_digest = compute_request_digest(encoded)
         value = outcome.SerializeToString(deterministic=True)
@@ -190,19 +192,22 @@ class Sessions:
         self._changes[key] = value
         session.outcome_sizes[sequence] = len(value)
         self._count_outcomes(share, 1, len(value))
-        # The client cannot have received the answer to this request yet.
+
+        # Whatever the client claims, it cannot have received the response to this request yet.
         acknowledged = min(request.acknowledged_through, sequence - 1)
         if acknowledged > session.discarded_through:
             self._discard_outcomes_through(session_id, session, acknowledged)
         if len(session.outcome_sizes) > MAX_OUTCOMES:
             self._discard_outcomes_through(session_id, session, min(session.outcome_sizes))
         self._store_session(session_id, session)
+
+        # Enforce the cluster-wide limits at the expense of the heaviest user.
         while self._outcome_count > OUTCOMES or self._outcome_bytes > OUTCOMES_BYTES:
             measure = attrgetter("outcome_count" if self._outcome_count > OUTCOMES else "outcome_bytes")
             self._evict_outcomes(self._find_largest_share(measure), session_id)
 
     def _evict_outcomes(self, candidates: Mapping[int, _Session], writing_session_id: int) -> None:
-        """Close the least recently used other session. If there is none, delete the oldest outcome of this one."""
+        """Close the least recently used candidate. If only the writing session is left, discard its oldest outcome."""
         if (evicted_id := _find_least_recently_used(candidates, exclude_id=writing_session_id)) is not None:
             self._delete_session(evicted_id)
             return
@@ -211,7 +216,7 @@ class Sessions:
         self._store_session(writing_session_id, session)
 
     def _discard_outcomes_through(self, session_id: int, session: _Session, last_sequence: int) -> None:
-        # Loop over the range or over the kept outcomes, whichever is smaller: the next sequence may be any number.
+        # Iterate over the range or the stored outcomes, whichever is smaller, because sequence numbers can jump.
         if last_sequence - session.discarded_through < len(session.outcome_sizes):
             candidates = list(session.outcome_sizes.keys() & range(session.discarded_through + 1, last_sequence + 1))
         else:
@@ -244,22 +249,23 @@ class Sessions:
         sessions: dict[int, _Session] = {}
         for key, value in engine.scan(META, keys.SESSION_PREFIX, keys.get_prefix_end(keys.SESSION_PREFIX)):
             last_used_ms, discarded_through = keys.SESSION_VALUE.unpack_from(value)
-            sessions[keys.parse_session_key(key)] = _Session(
-                value[keys.SESSION_VALUE.size :].decode(), last_used_ms, discarded_through
-            )
+            owner = value[keys.SESSION_VALUE.size :].decode()
+            sessions[keys.parse_session_key(key)] = _Session(owner, last_used_ms, discarded_through)
         for key, value in engine.scan(META, keys.OUTCOME_PREFIX, keys.get_prefix_end(keys.OUTCOME_PREFIX)):
             session_id, sequence = keys.parse_outcome_key(key)
             sessions[session_id].outcome_sizes[sequence] = len(value)
-        for session_id, session in sorted(sessions.items(), key=lambda pair: (pair[1].last_used_ms, pair[0])):
-            self._add_session(session_id, session)
+        for session_id in sorted(sessions, key=lambda session_id: (sessions[session_id].last_used_ms, session_id)):
+            self._add_session(session_id, sessions[session_id])
 
 
 def _find_least_recently_used(sessions: Mapping[int, _Session], *, exclude_id: int = 0) -> int | None:
-    """Return the least recently used of these sessions other than `exclude_id`, or None."""
-    others = (pair for pair in sessions.items() if pair[0] != exclude_id)
-    first = next(others, None)
-    if first is None:
-        return None
-    # Of several that were last used at the same time, take the oldest. Their order in memory may change with a restart.
-    ties = itertools.takewhile(lambda pair: pair[1].last_used_ms == first[1].last_used_ms, others)
-    return min((first[0], *(session_id for session_id, _ in ties)))
+    """Return the least recently used session other than `exclude_id`, or None. `sessions` must be in LRU order."""
+    tied_ids: list[int] = []
+    for session_id, session in sessions.items():
+        if session_id == exclude_id:
+            continue
+        if tied_ids and session.last_used_ms != sessions[tied_ids[0]].last_used_ms:
+            break
+        tied_ids.append(session_id)
+    # Break ties by id, because sessions with the same timestamp may be in a different order after a restart.
+    return min(tied_ids, default=None)

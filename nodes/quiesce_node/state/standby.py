@@ -1,13 +1,17 @@
-"""Applies the changes of the primary's archive on a standby, and compares each result with the primary's checksums.
+"""Replays the primary's archived changes on a standby cluster, and verifies them against the primary's checksums.
 
-A change is an effect, so constraints and budgets are not checked again. Index entries are computed here, because
-changes lack them. See docs/decisions/0180-a-standby-follows-the-archive.md.
+The coordinator reads the archive, and sends the changes through the standby's own Raft log. A replicated cursor tracks
+how far the standby has got.
+
+A change describes the effects of a command that already succeeded, so constraints and budgets are not checked again.
+Index entries are not archived, so they are computed here. See docs/decisions/0180-a-standby-follows-the-archive.md.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -49,40 +53,54 @@ from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META
 from quiesce_node.store.index_entries import plan_index_changes
 
-# A request ends early after this many bytes of old records and index keys, because small changes may touch large
-# records. This is a rule of the replicated state: a change needs a new level.
+# A request stops early after touching this many bytes of old records and index keys, because a small change can touch
+# large records. The limit affects the replicated state, so changing it requires a new cluster level.
 _MAX_TOUCHED_BYTES = 8 << 20
-# A statement whose client has failed never gets its last write, so the list of open statements needs these bounds.
+# The list of open statements must be bounded, because a statement never finishes if its client fails.
 _MAX_OPEN_STATEMENTS = 20
 _OPEN_STATEMENT_TTL_MS = 3_600_000
+# In a change, a deleted record has this kind.
+_DELETED_KIND = 0
+
+
+class _ClusterCounter(NamedTuple):
+    """The counters of a record cluster, in the order that `PendingChanges.get_counter` uses."""
+
+    next_position: int
+    records: int
 
 
 def apply_changes(working: WorkingState, request: ApplyChangesRequest, log_index: int) -> None:
-    """Apply the first commands in a request, or all, and move the cursor. All earlier changes must be in the store.
+    """Replay some or all of the changes in a request, and advance the cursor past them. The caller must flush first.
 
-    Unlike other commands, one that fails keeps a part of its work: the standby stops just before the failing change.
+    The request is ignored unless it starts at the standby's cursor, so duplicates are harmless. Unlike other commands,
+    this command is not atomic: after a failure, the standby keeps everything before the failing change.
 
     Raises:
-        StandbyStopped: a change does not fit the state.
-        StandbyOutdated: a change needs a newer version. The node must stop, because other replicas may apply it.
+        StandbyStopped: a change is inconsistent with the standby's data.
+        StandbyOutdated: a change needs a newer version. This node must stop, because other replicas may apply it.
         InvalidRequest: the request is malformed.
     """
     replication = working.state.replication
     if replication.role != CLUSTER_ROLE_STANDBY or replication.cursor != request.after:
         return
     if not request.HasField("until"):
+        # This is one part of a change that is too large for a message. Keep it until the final part arrives.
         working.pending.put(META, keys.CHANGE_PART_PREFIX + compute_digest(request.data), request.data)
         return
-    if _apply_commands(working, _decode_changes(working, request), log_index):
+
+    applied_all = _apply_commands(working, _decode_changes(working, request), log_index)
+    if applied_all:
         _set_cursor(working, request.until)
     if request.parts:
         working.pending.deleted_ranges.append((META, *keys.get_change_parts_range()))
 
 
 def _decode_changes(working: WorkingState, request: ApplyChangesRequest) -> Sequence[Change]:
+    """Join the previously stored parts with the request's own data, and decode the changes."""
     parts = [working.pending.get(META, keys.CHANGE_PART_PREFIX + digest) or b"" for digest in request.parts]
     if not all(parts):
-        raise InvalidRequest(detail="a part of the changes is not stored")
+        raise InvalidRequest(detail="the request refers to a part of a change that is not stored")
     try:
         message = WatchResponse.FromString(b"".join([*parts, request.data]))
     except DecodeError:
@@ -92,35 +110,43 @@ def _decode_changes(working: WorkingState, request: ApplyChangesRequest) -> Sequ
 
 
 def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index: int) -> bool:
-    """Apply the changes of the primary's commands, each command all or none. Return whether none is left."""
+    """Replay changes one primary command at a time, and advance the cursor. Return whether all of them were applied.
+
+    Changes with the same log position belong to one command, and are applied atomically. Replay stops early after
+    touching too much data, and before or after a definition change. The sender then continues from the new cursor.
+    """
     cursor = ArchiveCursor()
-    touched_bytes = 0
     cursor.CopyFrom(working.state.replication.cursor)
+    touched_bytes = 0
+    follows_definition = False
     commands = [list(group) for _, group in groupby(changes, key=_get_position)]
     for number, command in enumerate(commands):
         first = command[0]
         if _get_position(first) <= ChangePosition.from_message(cursor.position):
             raise _build_mismatch_error(first, "it is out of order")
-        # A definition reads and changes the store directly, so no other change may be pending before or after it.
+        # A definition change accesses the store directly, so it cannot share a request with other pending changes.
         is_definition = first.HasField("schema")
-        if number and (is_definition or commands[number - 1][0].HasField("schema")):
+        if follows_definition or (is_definition and number > 0):
             return False
         if touched_bytes >= _MAX_TOUCHED_BYTES:
             return False
+
         if is_definition:
             for change in command:
                 _apply_definition(working, change, log_index)
-        elif command[1:]:
-            raise _build_mismatch_error(first, "its command has several changes")
+            follows_definition = True
+        elif len(command) > 1:
+            raise _build_mismatch_error(first, "its command unexpectedly contains several changes")
         elif first.HasField("account"):
             _apply_account(working, first.account, log_index)
         else:
             touched_bytes += _apply_records(working, first, log_index)
+
         cursor.position.CopyFrom(first.position)
         cursor.time_ms = first.time_ms
         _set_cursor(working, cursor, first)
         if not is_definition:
-            # A savepoint: a committed WriteSet cannot be rolled back, so its cursor must stay, too.
+            # Set a savepoint. A committed WriteSet cannot be rolled back, so a later failure must keep its cursor too.
             working.begin_command()
     return True
 
@@ -130,14 +156,18 @@ def _get_position(change: Change) -> ChangePosition:
 
 
 def _set_cursor(working: WorkingState, cursor: ArchiveCursor, change: Change | None = None) -> None:
-    """Move the cursor, and track the unfinished statements. `change` is the one that has just been applied."""
+    """Store the standby's archive cursor, and update the list of statements that have only been partly replayed.
+
+    A statement can span several writes, and stays open until its last write arrives or it times out. `change` is the
+    change that was just applied, if any.
+    """
     replication = working.state.replication
-    statements = [
-        statement
-        for statement in replication.open_statements
-        if statement.time_ms + _OPEN_STATEMENT_TTL_MS > cursor.time_ms
-        and (change is None or change.statement_id != statement.statement_id)
-    ]
+    statements = []
+    for statement in replication.open_statements:
+        has_expired = statement.time_ms + _OPEN_STATEMENT_TTL_MS <= cursor.time_ms
+        is_current = change is not None and change.statement_id == statement.statement_id
+        if not has_expired and not is_current:
+            statements.append(statement)
     if change is not None and change.statement_continues:
         statements.append(
             OpenStatement(statement_id=change.statement_id, database_id=change.database_id, time_ms=change.time_ms)
@@ -154,11 +184,11 @@ def _set_cursor(working: WorkingState, cursor: ArchiveCursor, change: Change | N
 
 def _build_mismatch_error(change: Change, problem: str) -> QuiesceError:
     subject = f"the change at position {_get_position(change)} in database `{change.database}`"
-    return reasons.standby_stopped(detail=f"{subject} does not fit: {problem}")
+    return reasons.standby_stopped(detail=f"{subject} cannot be applied because {problem}")
 
 
 def _get_schema(working: WorkingState, change: Change) -> CompiledSchema:
-    """Return the database of a change, as it is before the change."""
+    """Return the schema of the database that a change applies to, as it is before the change."""
     schema = working.state.databases.get(change.schema.former_name or change.database)
     if schema is None or schema.id != change.database_id or schema.name == SYSTEM:
         raise _build_mismatch_error(change, "the standby does not have that database")
@@ -168,15 +198,15 @@ def _get_schema(working: WorkingState, change: Change) -> CompiledSchema:
 def _apply_account(working: WorkingState, change: AccountChange, log_index: int) -> None:
     if not working.state.replication.source.with_users:
         return
-    # Without its secret, the change may be a revocation. So the user is left out, as in a restore.
+    # A change without its secret might be a revocation, so the user is removed. A restore does the same.
     if not change.secret:
         working.set_account(change.name, None)
         return
     try:
         account = Account.FromString(change.secret)
     except DecodeError:
-        raise reasons.standby_stopped(detail=f"the change of user `{change.name}` cannot be decoded") from None
-    # A log-in on the standby that has read the old account must not write it back.
+        raise reasons.standby_stopped(detail=f"the change to user `{change.name}` cannot be decoded") from None
+    # Raise the version, so that a concurrent login on the standby cannot write back the old account.
     account.version = max(log_index, working.state.accounts.get(change.name, account).version + 1)
     working.set_account(change.name, account)
 
@@ -185,7 +215,10 @@ def _apply_account(working: WorkingState, change: AccountChange, log_index: int)
 
 
 def _apply_records(working: WorkingState, change: Change, log_index: int) -> int:
-    """Apply and verify the records and key owners of a change. Return the bytes of old records and of index keys."""
+    """Replay one write, and commit it only if the resulting record counts and checksums match the primary's.
+
+    Returns the number of bytes touched: the total size of the old records and the modified index keys.
+    """
     schema = _get_schema(working, change)
     write_set = WriteSet(working.pending)
     indexes = IndexChanges()
@@ -194,34 +227,45 @@ def _apply_records(working: WorkingState, change: Change, log_index: int) -> int
             records = _write_records(write_set, schema.id, columns, log_index)
         except ValueError as error:
             raise _build_mismatch_error(change, f"in record cluster {columns.cluster}, {error}") from None
-        if (plan := schema.get_cluster_plan(columns.cluster)) is not None and plan.indexes:
+        plan = schema.get_cluster_plan(columns.cluster)
+        if plan is not None and plan.indexes:
             _update_index_entries(indexes, plan, records, write_set.previous)
     indexes.apply_to(write_set)
-    # The last writer owns the key of a DICTIONARY index, and only the primary knows the order within a write.
+    # Take the DICTIONARY key owners from the primary. The last writer wins, and a change omits the order of operations.
     write_set.indexes.update(_decode_key_owners(schema, change))
     write_set.finish()
+
     for columns in change.clusters:
         key = keys.checksum_key(schema.id, columns.cluster)
-        # A write that deletes the records which it has created only moves the next position.
+        # The write set has no new checksum if the write deleted all the records that it created.
         checksum = write_set.meta.get(key) or working.pending.get(META, key) or EMPTY_CHECKSUM
         _, count = write_set.get_counter(schema.id, columns.cluster)
         if (count, checksum) != (columns.records, columns.checksum):
-            problem = f"record cluster {columns.cluster} would not have the checksum that it has on the primary"
+            problem = f"the checksum of record cluster {columns.cluster} would differ from the primary's"
             raise _build_mismatch_error(change, problem)
     write_set.commit()
-    return sum(map(len, write_set.indexes)) + sum(map(len, filter(None, write_set.previous.values())))
+
+    index_bytes = sum(map(len, write_set.indexes))
+    old_record_bytes = sum(map(len, filter(None, write_set.previous.values())))
+    return index_bytes + old_record_bytes
 
 
 def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange, log_index: int) -> Changes:
-    """Add the records of one record cluster to a draft, with their counters and page stamps, and return them."""
+    """Add the changed records of one record cluster to a write set, and update its counters and page stamps.
+
+    Each row in `columns` is a complete record, a deletion, or a link change that is applied to the stored vertex.
+    Returns the new values by record key, with None for deleted records.
+    """
     cluster = columns.cluster
     positions = columns.positions[:]
     versions = columns.versions[:]
     kinds = columns.kinds[:]
     next_position, count = write_set.get_counter(database_id, cluster)
+
     records: Changes = {}
-    if len(set(kinds)) == 1 and kinds[0] not in (0, LINK_CHANGE_KIND) and min(positions) >= next_position:
-        # No record has had these positions, so nothing is read, and no Python code runs for each record.
+    are_full_records_of_one_kind = len(set(kinds)) == 1 and kinds[0] not in (_DELETED_KIND, LINK_CHANGE_KIND)
+    if are_full_records_of_one_kind and min(positions) >= next_position:
+        # Fast path for inserts: these positions were never used, so native code can add the records without any reads.
         prefix = keys.CLUSTER.pack(database_id, cluster)
         records.update(stored_records(prefix, kinds[0], positions, versions, columns.bodies[:]))
         count += len(records)
@@ -230,13 +274,19 @@ def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange
         for row, (position, version, kind, body) in enumerate(rows):
             key = keys.RECORD.pack(database_id, cluster, position)
             previous = write_set.get_record(key)
-            count += bool(kind) - (previous is not None)
+            if previous is not None:
+                count -= 1
+            if kind == _DELETED_KIND:
+                records[key] = None
+                continue
+            count += 1
             if kind == LINK_CHANGE_KIND:
                 vertex = bytearray(keys.split_record(previous)[2] if previous else b"")
                 apply_link_change(vertex, get_link_change(columns, row))
                 records[key] = keys.RECORD_HEADER.pack(version, RECORD_KIND_DOCUMENT) + vertex
             else:
-                records[key] = keys.RECORD_HEADER.pack(version, kind) + body if kind else None
+                records[key] = keys.RECORD_HEADER.pack(version, kind) + body
+
     write_set.records.update(records)
     write_set.counters[database_id, cluster] = (columns.next_position, count)
     for page in {position >> keys.PAGE_SHIFT for position in positions}:
@@ -255,7 +305,7 @@ def _update_index_entries(indexes: IndexChanges, plan: ClassPlan, records: Chang
 
 
 def _list_entries(plan: ClassPlan, rid: bytes, value: bytes | None) -> list[list[bytes]]:
-    """Return the keys of a stored record in each index of its class. None stands for an absent record."""
+    """Return a stored record's keys for each index of its class. `value` is None if the record does not exist."""
     _, kind, body = keys.split_record(value) if value else (0, 0, b"")
     if kind != RECORD_KIND_DOCUMENT or plan.read_fields is None:
         return [[] for _ in plan.indexes]
@@ -266,8 +316,9 @@ def _list_entries(plan: ClassPlan, rid: bytes, value: bytes | None) -> list[list
 def _decode_key_owners(schema: CompiledSchema, change: Change) -> Changes:
     entries: Changes = {}
     for owner in change.key_owners:
-        if (prefix := keys.INDEX.pack(schema.id, owner.index_id)) not in schema.dictionary_prefixes:
-            raise _build_mismatch_error(change, f"the standby has no DICTIONARY index with the id {owner.index_id}")
+        prefix = keys.INDEX.pack(schema.id, owner.index_id)
+        if prefix not in schema.dictionary_prefixes:
+            raise _build_mismatch_error(change, f"the standby has no DICTIONARY index with id {owner.index_id}")
         has_owner = owner.HasField("cluster")
         entries[prefix + owner.key] = keys.ENTRY_RID.pack(owner.cluster, owner.position) if has_owner else None
     return entries
@@ -277,67 +328,119 @@ def _decode_key_owners(schema: CompiledSchema, change: Change) -> Changes:
 
 
 def _apply_definition(working: WorkingState, change: Change, log_index: int) -> None:
-    """Create, change, rename or drop a database."""
-    primary_definition = change.schema.definition
+    """Replay a change that created, altered, renamed or dropped a database on the primary.
+
+    Except for a drop, the change contains the complete new definition, which replaces the standby's definition.
+
+    Raises:
+        StandbyStopped: the standby's databases or record counts do not match the primary's.
+    """
     if change.schema.dropped:
         databases.remove_database(working, _get_schema(working, change))
         return
-    if change.schema.created:
-        old = CompiledSchema(Database(id=working.allocate_database_id()))
-    else:
-        old = _get_schema(working, change)
-        if change.schema.former_name:
-            used_ids.remember_used_ids(working, old)
-        working.remove_database(old.name)
-    if primary_definition.id != old.id or primary_definition.name in working.state.databases:
-        raise _build_mismatch_error(change, "the standby has used its name or its id differently")
-    counters = {cluster: (position, 0) for cluster, position in primary_definition.allocation.dropped_clusters.items()}
-    counters |= {cluster.id: (cluster.next_position, cluster.records) for cluster in primary_definition.clusters}
-    for cluster in sorted(counters.keys() - change.schema.dropped_clusters):
-        if working.pending.get_counter(old.id, cluster)[1] != counters[cluster][1]:
-            raise _build_mismatch_error(change, f"record cluster {cluster} has another number of records")
-    definition = _build_local_definition(working, old, change)
+
+    primary_definition = change.schema.definition
+    old_schema = _remove_old_definition(working, change)
+    database_id = old_schema.id
+    if primary_definition.id != database_id or primary_definition.name in working.state.databases:
+        raise _build_mismatch_error(change, "the database name or id conflicts with the standby's databases")
+    primary_counters = _extract_counters(primary_definition)
+    _check_record_counts(working, change, primary_counters)
+
+    definition = _build_local_definition(working, old_schema, change)
     definition.changed_at = log_index
-    _migrate_data(working, old, working.set_database(definition), change.schema.dropped_clusters[:])
-    working.set_next_ids(old.id, primary_definition.allocation.next_cluster, primary_definition.allocation.next_index)
-    for cluster, counter in sorted(counters.items()):
-        if counter != working.pending.get_counter(old.id, cluster):
-            working.pending.set_counter(old.id, cluster, counter)
+    new_schema = working.set_database(definition)
+    _migrate_data(working, old_schema, new_schema, list(change.schema.dropped_clusters))
+
+    # Adopt the primary's next ids and positions, so that the standby does not reuse any of them after a promotion.
+    allocation = primary_definition.allocation
+    working.set_next_ids(database_id, allocation.next_cluster, allocation.next_index)
+    for cluster, counter in sorted(primary_counters.items()):
+        if counter != working.pending.get_counter(database_id, cluster):
+            working.pending.set_counter(database_id, cluster, counter)
+
+
+def _remove_old_definition(working: WorkingState, change: Change) -> CompiledSchema:
+    """Remove and return the definition that a change replaces. This frees the database name, but keeps the records.
+
+    If the change creates the database, allocate an id for it and return an empty definition instead.
+    """
+    if change.schema.created:
+        return CompiledSchema(Database(id=working.allocate_database_id()))
+    old_schema = _get_schema(working, change)
+    if change.schema.former_name:
+        used_ids.remember_used_ids(working, old_schema)
+    working.remove_database(old_schema.name)
+    return old_schema
+
+
+def _extract_counters(definition: Database) -> dict[int, _ClusterCounter]:
+    """Return the counters in a definition by record cluster id, including record clusters that no longer exist."""
+    counters = {}
+    for cluster_id, next_position in definition.allocation.dropped_clusters.items():
+        counters[cluster_id] = _ClusterCounter(next_position, records=0)
+    for cluster in definition.clusters:
+        counters[cluster.id] = _ClusterCounter(cluster.next_position, cluster.records)
+    return counters
+
+
+def _check_record_counts(working: WorkingState, change: Change, primary_counters: dict[int, _ClusterCounter]) -> None:
+    """Check that every record cluster that the change does not drop contains as many records as on the primary."""
+    database_id = change.schema.definition.id
+    for cluster in sorted(primary_counters.keys() - change.schema.dropped_clusters):
+        if working.pending.get_record_count(database_id, cluster) != primary_counters[cluster].records:
+            problem = f"the number of records in record cluster {cluster} differs from the primary's"
+            raise _build_mismatch_error(change, problem)
 
 
 def _build_local_definition(working: WorkingState, old: CompiledSchema, change: Change) -> Database:
-    """Return the definition in a change as the standby stores it: without counters, and with its own index builds."""
+    """Convert the primary's definition in a change to the definition that the standby stores.
+
+    Counters are removed, because they are stored separately. The state of index builds also differs: index entries are
+    not archived, so the standby runs its own build after the primary's build has finished.
+    """
     definition = Database()
     definition.CopyFrom(change.schema.definition)
     definition.ClearField("allocation")
     for cluster in definition.clusters:
-        cluster.next_position = cluster.records = 0
+        cluster.next_position = 0
+        cluster.records = 0
+
     old_indexes = {index.id: index for index in old.definition.indexes}
     _, next_index = working.get_next_ids(old.id)
     for index in definition.indexes:
-        before = old_indexes.get(index.id)
-        if before is None and index.id < next_index and is_updated_by_writes(index):
+        local_index = old_indexes.get(index.id)
+        existed_before = index.id < next_index
+        if local_index is None and existed_before and is_updated_by_writes(index):
             raise _build_mismatch_error(change, f"the standby was restored without index `{index.name}`")
         if index.HasField("build"):
-            # The standby waits with its own build, which could meet duplicates that the primary's never sees.
+            # Wait for the primary. A local build could run into duplicates that the primary's build never sees.
             index.build.on_primary = True
-        elif before is not None and before.HasField("build"):
+        elif local_index is not None and local_index.HasField("build"):
+            # The index is complete on the primary, but not yet here.
             if plan_index(old.id, index).replaces_duplicates:
-                # All its entries have come as key owners.
+                # A DICTIONARY index is the exception: all its entries arrived as key owners, so just clean up.
                 working.pending.deleted_ranges.append((INDEXES, *keys.get_build_range(old.id, index.id)))
             else:
-                index.build.CopyFrom(before.build)
-                index.maintained = index.build.on_primary = False
+                index.build.CopyFrom(local_index.build)
+                index.build.on_primary = False
+                index.maintained = False
     return definition
 
 
 def _migrate_data(working: WorkingState, old: CompiledSchema, new: CompiledSchema, dropped_clusters: list[int]) -> None:
-    """Drop records and move index entries, as the primary did within the budget of its schema change."""
-    old_ids, new_ids = (
-        {index.id for index in schema.definition.indexes if is_updated_by_writes(index)} for schema in (old, new)
-    )
+    """Drop records and update indexes for a schema change. The primary's budget has already bounded this work."""
+    old_index_ids = {index.id for index in old.definition.indexes if is_updated_by_writes(index)}
+    new_index_ids = {index.id for index in new.definition.indexes if is_updated_by_writes(index)}
     filled_clusters = set(working.list_filled_clusters(old.id, old.clusters))
-    fills, additions, removals = plan_index_changes(old, new, filled_clusters, dropped_clusters)
-    fills = [(index, clusters) for index, clusters in fills if not index.is_building]
-    result = SchemaResult(new.definition, 0, 0, dropped_clusters, dropped_indexes=sorted(old_ids - new_ids))
-    databases.migrate_data_to_schema(working, result, fills, additions, removals)
+    migration = plan_index_changes(old, new, filled_clusters, dropped_clusters)
+    immediate_fills = [(index, clusters) for index, clusters in migration.fills if not index.is_building]
+    result = SchemaResult(
+        new.definition,
+        # The migration does not use the next ids.
+        next_cluster=0,
+        next_index=0,
+        dropped_clusters=dropped_clusters,
+        dropped_indexes=sorted(old_index_ids - new_index_ids),
+    )
+    databases.migrate_data_to_schema(working, result, migration._replace(fills=immediate_fills))

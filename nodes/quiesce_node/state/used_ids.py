@@ -1,7 +1,8 @@
-"""Keeps a recovered database from giving out record ids again, because applications may still hold them.
+"""Prevents record ids and versions from being reused after a recovery or failover, as applications may still hold them.
 
-A snapshot knows the ids up to its own time. Later ones were given out by the databases that had the name since. Such a
-database is in service, or it has left its next ids in a bounded list when it lost the name.
+A snapshot only contains the id counters from the time it was taken. Later ids were assigned by the databases that have
+held the same name since then. Such a database either still exists, or saved its counters in a bounded list of former
+databases when it was dropped or renamed. If the counters are unknown, the ids jump far ahead instead.
 See docs/decisions/0115-recovered-ids-and-versions.md.
 """
 
@@ -17,15 +18,15 @@ from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
 
-# How far the ids jump if the later ones are not known.
+# How far positions and record cluster ids jump if the latest counters are unknown.
 POSITION_JUMP = 1_000_000_000
 CLUSTER_JUMP = 1_000
-# More than the lost updates of one record. Versions have 31 bits, so this leaves room for a hundred failovers.
+# Must exceed the number of lost updates to any one record. Versions are 31 bits, which allows a hundred failovers.
 VERSION_JUMP = 10_000_000
 
 
 def remember_used_ids(working: WorkingState, schema: CompiledSchema) -> None:
-    """Add a database that loses its name to the list. All earlier changes must be in the store."""
+    """Save the id counters of a database that is being dropped or renamed. The caller must flush first."""
     # No client has seen the ids of a hidden database.
     if schema.importing:
         return
@@ -37,32 +38,30 @@ def remember_used_ids(working: WorkingState, schema: CompiledSchema) -> None:
 
 
 def skip_used_ids(working: WorkingState, schema: CompiledSchema, name: str, source: UsedIds) -> None:
-    """Move the next ids of a recovered database past all that may be used. All earlier changes must be in the store.
+    """Advance a recovered database's id counters past every id that may have been used. The caller must flush first.
 
-    Args:
-        working: the state.
-        schema: the hidden database.
-        name: the name that it will get.
-        source: the database in the snapshot.
+    `schema` is the recovered database, which is still hidden, and `name` is the name that it will be published under.
+    `source` contains the name and counters of the database in the snapshot.
     """
     names = {name, source.name}
     holders = [used for used in _read_former_databases(working).databases if used.name in names]
     holders += [_read_used_ids(working, other) for other in working.state.databases.values() if other.name in names]
-    # The list loses its oldest entry first. So if the source is known, all later holders of its name are known, too.
+    # The oldest entries are evicted first, so if the source is still known, so are all later holders of its name.
     is_known = any((used.name, used.database_id) == (source.name, source.database_id) for used in holders)
     holders.append(source if is_known else _guess_used_ids(source, schema))
     _advance_ids(working, schema, holders)
 
 
 def skip_lost_ids(working: WorkingState, schema: CompiledSchema) -> None:
-    """Move the next ids past those of the writes that a failover has lost. All earlier changes must be in the store."""
+    """Advance the id counters past any ids used by writes that were lost in a failover. The caller must flush first."""
     _advance_ids(working, schema, [_guess_used_ids(_read_used_ids(working, schema), schema)])
 
 
 def skip_lost_versions(working: WorkingState, schema: CompiledSchema) -> None:
-    """Make the next write of each existing record skip the versions of the writes that a failover has lost.
+    """Make the next write to each existing record skip any versions used by writes that were lost in a failover.
 
-    No record is rewritten. The floors belong to the definition, so that snapshots carry them to the next standby.
+    Instead of rewriting the records, this sets a minimum version (a floor) for each record cluster. The floors are part
+    of the definition, so that snapshots carry them to the next standby.
     """
     definition = Database()
     definition.CopyFrom(schema.definition)
@@ -70,7 +69,7 @@ def skip_lost_versions(working: WorkingState, schema: CompiledSchema) -> None:
         if next_position and cluster in schema.clusters:
             floor = definition.version_floors[cluster]
             highest_version = max(floor.min_version, working.pending.get_highest_version(schema.id, cluster))
-            # Half of the unused versions always stay, so that the records can still be updated.
+            # Never skip more than half of the remaining versions, so that the records can still be updated.
             floor.min_version = highest_version + min(VERSION_JUMP, (keys.MAX_VERSION - highest_version) // 2)
             floor.end_position = next_position
     working.set_database(definition)
@@ -87,11 +86,11 @@ def _advance_ids(working: WorkingState, schema: CompiledSchema, holders: list[Us
 
 
 def _guess_used_ids(source: UsedIds, schema: CompiledSchema) -> UsedIds:
-    """Return ids far ahead of a snapshot."""
-    # A later recovery has a higher database id. So it also passes the positions that this one gives out.
+    """Return counters far enough ahead of `source` to clear the ids that are likely to have been used since."""
+    # A later recovery gets a higher database id, so it also jumps past the positions that this database will assign.
     jump = POSITION_JUMP * schema.id
     guess = UsedIds(next_cluster=source.next_cluster)
-    # Record cluster ids are scarce, so half of the free ones always stay.
+    # Record cluster ids are scarce, so never skip more than half of the unused ids.
     guess.next_cluster += max(min(CLUSTER_JUMP, (MAX_CLUSTER_ID - source.next_cluster) // 2), 0)
     for cluster in {*schema.clusters, *source.next_positions}:
         position = source.next_positions.get(cluster, 0)
@@ -104,8 +103,11 @@ def _read_former_databases(working: WorkingState) -> FormerDatabases:
 
 
 def _read_used_ids(working: WorkingState, schema: CompiledSchema) -> UsedIds:
-    used = UsedIds(name=schema.name, database_id=schema.id, next_cluster=working.get_next_ids(schema.id)[0])
+    next_cluster, _ = working.get_next_ids(schema.id)
+    used = UsedIds(name=schema.name, database_id=schema.id, next_cluster=next_cluster)
     # These counters include dropped record clusters.
     for key, value in working.store.engine.scan(META, *keys.get_counters_range(schema.id)):
-        used.next_positions[keys.parse_counters_key(key)[1]] = keys.unpack_value(keys.COUNTERS_VALUE, value)[0]
+        _, cluster = keys.parse_counters_key(key)
+        next_position, _ = keys.unpack_value(keys.COUNTERS_VALUE, value)
+        used.next_positions[cluster] = next_position
     return used

@@ -1,8 +1,9 @@
-"""Bounds the work of one user's writes that are in the log, but not applied yet. See docs/decisions/0127.
+"""Limits how much work one user can queue up in the Raft log. See docs/decisions/0127.
 
-Only the apply shows what a write costs: twenty bytes may delete a record with 100,000 keys. So a leader that only
-delays proposals would learn too late, with hours of work in the log. Instead the state counts the work of each user,
-and each write says up to which count it may be applied. A write that comes later is refused without any work.
+The cost of a write is only known once it is applied: a 20-byte request can delete a record with 100,000 index keys. A
+leader that merely delayed proposals would find out too late, with hours of work already in the log. Instead, the state
+machine keeps a running total of each user's work, and the leader stamps each write with a `work_limit`. If the user's
+total has reached that limit by the time the write is applied, the write is rejected without doing any work.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
 
-# Cheaper writes are not counted, which saves a key in the store. The limit of waiting proposals bounds their work.
+# Cheaper writes are not counted, which avoids writing an extra key. The limit on pending proposals bounds their work.
 MIN_COUNTED_WORK = 100_000
 _RETRY_MS = 100
 
 
 class UserWork:
-    """The units of work that the writes of each user have needed so far. Only differences have a meaning."""
+    """The running total of work units that each user's writes have consumed. Only differences are meaningful."""
 
     def __init__(self, pending: PendingChanges) -> None:
         self._pending = pending
@@ -35,21 +36,17 @@ class UserWork:
         return self._totals.get(user, 0) + UNAPPLIED_WORK
 
     def check_limit(self, command: Command) -> None:
-        """Check that the user's earlier writes have not used up the `work_limit` of a write.
-
-        Raises:
-            UserThrottled: they have.
-        """
+        """Raise UserThrottled if the user's earlier writes have used up this write's `work_limit`, unless that is 0."""
         if 0 < command.work_limit <= self._totals.get(command.user, 0):
             raise reasons.user_throttled(retry_ms=_RETRY_MS)
 
     def add_work(self, command: Command, work: int) -> None:
-        """Count the work of a write, whether it has succeeded or not."""
+        """Add a write's work to its user's total, whether or not the write succeeded."""
         if work >= MIN_COUNTED_WORK and command.work_limit:
             total = self._totals[command.user] = self._totals.get(command.user, 0) + work
             self._pending.put(META, keys.WORK_PREFIX + command.user.encode(), keys.WORK_VALUE.pack(total))
 
     def remove_user(self, user: str) -> None:
-        """Delete the count of a user."""
+        """Delete a user's total."""
         if self._totals.pop(user, None) is not None:
             self._pending.put(META, keys.WORK_PREFIX + user.encode(), None)

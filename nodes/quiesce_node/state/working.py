@@ -1,8 +1,12 @@
-"""The state that commands change. It is ahead of the store, because many commands share one write to the store.
+"""The working state that commands modify. It runs ahead of the store, because many commands share one RocksDB write.
 
-There are two layers, because a command that fails must change nothing. A draft holds the changes of one command. If the
-command succeeds, they are merged into the pending changes. Reads check the draft, the pending changes and the store, in
-that order.
+A failed command must have no effect, so changes pass through two layers before they reach the store:
+
+* A `WriteSet` holds the changes of a single write, and is discarded if the write fails.
+* `PendingChanges` collects the changes of successful commands until the next flush. Commands other than writes modify
+  it directly, and are rolled back with an undo log.
+
+Reads check the write set, then the pending changes, and then the store.
 """
 
 from __future__ import annotations
@@ -30,13 +34,13 @@ from quiesce_node.store.store import Store
 
 
 class WorkingState:
-    """A state that is ahead of the store. `flush` writes it to the store."""
+    """The replicated state, including the changes that `flush` has not yet written to the store."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.state: StoreState = store.state
         self.pending = PendingChanges(store.engine)
-        # An empty store gets it with its first changes.
+        # A new store receives its format marker with the first flush.
         self.pending.families[META][keys.FORMAT] = STORE_FORMAT
         self.sessions = Sessions(self.pending)
         self.user_work = UserWork(self.pending)
@@ -47,7 +51,7 @@ class WorkingState:
     # --- one command
 
     def begin_command(self) -> None:
-        """Start to record what `roll_back` needs. It does not undo changes of sessions."""
+        """Set a savepoint for `roll_back`. Changes to sessions are never rolled back."""
         self._rollback_state = self.state
         self.pending.begin_command()
 
@@ -67,9 +71,9 @@ class WorkingState:
         self.state = replace(self.state, applied=(index, term), commands_applied=0)
 
     def flush(self, *, commands_done: int = 0) -> None:
-        """Write all pending changes in one batch.
+        """Write all pending changes to the store in one atomic batch, together with the applied log position.
 
-        In the middle of an entry, `commands_done` counts its applied commands.
+        When flushing in the middle of a log entry, `commands_done` is the number of its commands applied so far.
         """
         self.can_roll_back = False
         if commands_done != self.state.commands_applied:
@@ -91,7 +95,7 @@ class WorkingState:
         self.state = replace(self.state, log_time_ms=log_time_ms)
 
     def set_lease(self, lease: ReplicaLease | None) -> None:
-        """Set the lease, or end it with None."""
+        """Set the lease, or clear it with None."""
         self.pending.put(META, keys.LEASE, None if lease is None else lease.SerializeToString(deterministic=True))
         self.state = replace(self.state, lease=lease)
 
@@ -101,12 +105,12 @@ class WorkingState:
         self.state = replace(self.state, membership=membership)
 
     def set_level(self, level: ClusterLevel) -> None:
-        """Set the level of the cluster."""
+        """Set the cluster level."""
         self.pending.put(META, keys.LEVEL, level.SerializeToString(deterministic=True))
         self.state = replace(self.state, level=level)
 
     def set_replication(self, replication: Replication) -> None:
-        """Set the role of the cluster, and the cursor of a standby."""
+        """Set the cluster's role and, for a standby, its archive cursor."""
         self.pending.put(META, keys.REPLICATION, replication.SerializeToString(deterministic=True))
         self.state = replace(self.state, replication=replication)
 
@@ -120,7 +124,7 @@ class WorkingState:
     # --- change log
 
     def set_change_log(self, change_log: ChangeLogState | None) -> None:
-        """Set the ends of the change log, or turn it off with None. `flush` stores them: each write changes them."""
+        """Set the change log state, or None to disable it. Every write updates it, so only `flush` encodes it."""
         if change_log is None:
             self.pending.put(META, keys.CHANGE_LOG, None)
         self.state = replace(self.state, change_log=change_log)
@@ -131,15 +135,14 @@ class WorkingState:
         """Set the account of a user, or delete it with None."""
         encoded = None if account is None else account.SerializeToString(deterministic=True)
         self.pending.put(META, keys.ACCOUNT_PREFIX + name.encode(), encoded)
-        accounts = {
-            other_name: other_account for other_name, other_account in self.state.accounts.items() if other_name != name
-        }
+        accounts = dict(self.state.accounts)
+        accounts.pop(name, None)
         if account is not None:
             accounts[name] = account
         self.state = replace(self.state, accounts=MappingProxyType(accounts))
 
     def set_audit(self, audit: AuditState) -> None:
-        """Set where the audit log begins and ends."""
+        """Set the audit log state, which records where each chain begins and ends."""
         self.pending.put(META, keys.AUDIT, audit.SerializeToString(deterministic=True))
         self.state = replace(self.state, audit=audit)
 
@@ -164,16 +167,15 @@ class WorkingState:
         return schema
 
     def remove_database(self, name: str) -> None:
-        """Remove the definition of a database."""
+        """Remove a database's definition, but not its records."""
         schema = self.get_schema(name)
         self.pending.put(SCHEMA, keys.DATABASE.pack(schema.id), None)
-        databases = {
-            other_name: other_schema for other_name, other_schema in self.state.databases.items() if other_name != name
-        }
+        databases = dict(self.state.databases)
+        del databases[name]
         self.state = replace(self.state, databases=MappingProxyType(databases))
 
     def allocate_database_id(self) -> int:
-        """Return an id that no database has ever had."""
+        """Allocate a database id that has never been used."""
         database_id = self.state.next_database
         self.pending.put(META, keys.NEXT_DATABASE, (database_id + 1).to_bytes(4, "big"))
         self.state = replace(self.state, next_database=database_id + 1)
@@ -192,7 +194,7 @@ class WorkingState:
         self.pending.put(META, keys.allocation_key(database_id), keys.ALLOCATION_VALUE.pack(next_cluster, next_index))
 
     def list_filled_clusters(self, database_id: int, clusters: Iterable[int]) -> list[int]:
-        """Return those of `clusters` that have records. Seeks in the others could all step over the same tombstones."""
+        """Return the non-empty `clusters`. Seeking in each empty cluster could rescan the same RocksDB tombstones."""
         return [cluster for cluster in clusters if self.pending.get_counter(database_id, cluster)[1]]
 
     def get_definition_with_counters(self, schema: CompiledSchema) -> Database:
@@ -205,17 +207,17 @@ class WorkingState:
 
 
 class WriteSet:
-    """The changes of one command. They have no effect unless `commit` is called.
+    """The changes made by one write. They have no effect unless `commit` is called.
 
-    A command must read a record with `get_record` before it replaces or deletes it. The rolling checksum needs the
-    value.
+    A record must be read with `get_record` before it is replaced or deleted, because the rolling checksum needs its
+    old value.
     """
 
     __slots__ = ("counters", "indexes", "link_changes", "meta", "pages", "pending", "previous", "records")
 
     def __init__(self, pending: PendingChanges) -> None:
         self.pending = pending
-        # The records that this command has read, as they were before it.
+        # The original values of the records that this write has read.
         self.previous: Changes = {}
         self.records: Changes = {}
         # By record key: an encoded `LinkChange` that describes the whole difference between the body in `previous` and
@@ -234,9 +236,10 @@ class WriteSet:
         return value  # type: ignore[return-value]
 
     def read_record_chunks(self, keys: Iterable[bytes], chunk_bytes: int) -> Iterator[Changes]:
-        """Do the work of `get_record` for many keys. Each chunk ends with the record that reaches `chunk_bytes`.
+        """Read many records like `get_record`, and yield them in chunks that map keys to values.
 
-        `Engine.get_many` cannot be used, because it has no limit on the size of its result.
+        A chunk ends with the record that brings its size to `chunk_bytes`. `Engine.get_many` cannot be used here,
+        because it does not limit the size of its result.
         """
         pending = self.pending.families[RECORDS]
         engine = self.pending.engine
@@ -246,7 +249,8 @@ class WriteSet:
             if key in self.records:
                 value = self.records[key]
             else:
-                value = self.previous[key] = pending[key] if key in pending else engine.get(RECORDS, key)
+                value = pending[key] if key in pending else engine.get(RECORDS, key)
+                self.previous[key] = value
             chunk[key] = value
             size_bytes += len(value or key)
             if size_bytes >= chunk_bytes:
@@ -282,26 +286,27 @@ class WriteSet:
         )
 
     def raise_highest_version(self, database_id: int, cluster: int, version: int) -> None:
-        """Record the highest version that this command has seen in a record cluster."""
+        """Raise a record cluster's highest version to `version`, unless it is already at least that high."""
         if version > 1 and version > self.pending.get_highest_version(database_id, cluster):
             self.meta[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
 
     def finish(self) -> None:
-        """Add the rolling checksums and the counters to `meta`, after the last change of a record."""
+        """Add the updated rolling checksums and counters to `meta`. Call this after the last record change."""
         meta = self.meta
         meta.update(self.pending.compute_updated_checksums(self.records, self.previous))
         for cluster_key, counter in self.counters.items():
             meta[keys.counters_key(*cluster_key)] = keys.COUNTERS_VALUE.pack(*counter)
 
     def commit(self) -> None:
-        """Merge the changes into the pending ones, after `finish`. This cannot fail."""
+        """Merge this write set into the pending changes. Call `finish` first. This cannot fail."""
         pending = self.pending
         pending.counters.update(self.counters)
         families = pending.families
         families[META].update(self.meta)
         if self.previous:
-            # A record that is pending already is replaced, so all edges at one vertex still share one store write.
-            rewritten = map(self.records.get, filterfalse(families[RECORDS].__contains__, self.previous))
+            # Records that are already pending add no bytes, so many edges at one vertex can still share a flush.
+            newly_pending_keys = filterfalse(families[RECORDS].__contains__, self.previous)
+            rewritten = map(self.records.get, newly_pending_keys)
             pending.rewritten_bytes += sum(map(len, filter(None, rewritten)))
         families[RECORDS].update(self.records)
         families[PAGES].update(self.pages)

@@ -1,8 +1,8 @@
-"""The record store of a node: records, schema and indexes on top of RocksDB.
+"""A node's local storage: records, schemas and indexes on top of RocksDB.
 
-Writers use `Store`, readers a `StoreView` of it, and backups a `CheckpointReader`. The store knows nothing about Raft
-or gRPC, and only `quiesce_node` imports it. docs/formats/record.md and docs/formats/index-key.md describe what it
-writes.
+The state machine writes through `Store`, queries read from a `StoreView`, backups use a `CheckpointReader`, and
+restores use a `StoreLoader`. The store does not depend on Raft or gRPC, and only `quiesce_node` imports it. The on-disk
+format is described in docs/formats/record.md and docs/formats/index-key.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MODULE_BY_NAME = {
 
 
 def _import_attribute(name: str) -> Any:
-    """Import a name on first use, because the workers need only the reader of checkpoints."""
+    """Import a class on first use, because worker processes need only the checkpoint reader."""
     if name in _MODULE_BY_NAME:
         return getattr(importlib.import_module(f"quiesce_node.store.{_MODULE_BY_NAME[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

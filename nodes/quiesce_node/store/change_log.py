@@ -1,6 +1,8 @@
-"""The change log in the store: its keys, its two ends, and how it is read. `state/change_log.py` writes it.
+"""The storage format of the change log, and its reader. `state/change_log.py` is the writer.
 
-See docs/decisions/0118-the-change-log-stores-effects.md.
+The change log holds the effects of recent commands in log order, for continuous backup and watches. New changes are
+appended at one end, and old changes are trimmed from the other. See
+docs/decisions/0118-the-change-log-stores-effects.md.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce_node.store.engine import Cursor, scan_range, translate_rocksdb_error
 from quiesce_node.store.keys import get_prefix_end, unpack_value
 
-# Log index, number in the entry, offset, time. The last two let the leader choose what to trim from keys alone.
+# Log index, command number, offset and time. The last two let the leader decide what to trim by reading only keys.
 CHANGE_KEY = struct.Struct(">QIQQ")
 KEYS_END = get_prefix_end(b"")
 _POSITION = struct.Struct(">QI")
@@ -31,7 +33,7 @@ class ChangeKey(NamedTuple):
     """The key of a change."""
 
     position: ChangePosition
-    # The bytes of all earlier changes since the change log was turned on.
+    # The total size in bytes of all earlier changes since the change log was enabled.
     offset: int
     time_ms: int
 
@@ -48,18 +50,18 @@ def get_key_after(position: ChangePosition) -> bytes:
 
 
 class ChangeLogState(Struct, frozen=True):
-    """The ends of a change log that is on. `ChangeLogStatus` in changes.proto describes the fields."""
+    """The bounds and settings of an enabled change log. `ChangeLogStatus` in changes.proto describes the fields."""
 
     enabled_at: ChangePosition
     complete_after: ChangePosition
     last: ChangePosition
     archived: ChangePosition = _NOT_ARCHIVED
-    # The offsets of the oldest change, and of the next one.
+    # The offsets of the oldest stored change and of the next change to be appended.
     begin_offset: int = 0
     end_offset: int = 0
     limit_bytes: int = 0
     time_ms: int = 0
-    # What the clocks showed at the last command. Unlike `time_ms`, it goes back if they jump back.
+    # The wall-clock time of the last command. Unlike `time_ms`, it decreases if the clocks jump backwards.
     clock_ms: int = 0
 
     @property
@@ -68,7 +70,7 @@ class ChangeLogState(Struct, frozen=True):
         return self.end_offset - self.begin_offset
 
     def encode(self) -> bytes:
-        """Return the value of the key `log-of-changes`."""
+        """Return the value to store under `keys.CHANGE_LOG`."""
         positions = (*self.enabled_at, *self.complete_after, *self.last, *self.archived)
         return _STATE.pack(
             *positions, self.begin_offset, self.end_offset, self.limit_bytes, self.time_ms, self.clock_ms
@@ -76,14 +78,15 @@ class ChangeLogState(Struct, frozen=True):
 
     @classmethod
     def decode(cls, value: bytes) -> ChangeLogState:
-        """Return the state in a value of `encode`. Raises DamagedStore."""
+        """Decode a value produced by `encode`. Raises DamagedStore."""
         numbers = unpack_value(_STATE, value)
+        # The first eight numbers are four pairs of log index and command number.
         enabled_at, complete_after, last, archived = map(ChangePosition, numbers[0:8:2], numbers[1:8:2])
         return cls(enabled_at, complete_after, last, archived, *numbers[8:])
 
 
 def build_change_log_status(state: ChangeLogState | None) -> ChangeLogStatus:
-    """Return the status of a change log. None stands for one that is off."""
+    """Return the status message for a change log. `state` is None if the change log is disabled."""
     if state is None:
         return ChangeLogStatus()
     return ChangeLogStatus(
@@ -99,7 +102,7 @@ def build_change_log_status(state: ChangeLogState | None) -> ChangeLogStatus:
 
 
 class StoredChanges(NamedTuple):
-    """Encoded messages `Change`. They are all changes up to `position`, and no later one is older than `time_ms`."""
+    """A batch of encoded `Change` messages, complete up to `position`. No later change is older than `time_ms`."""
 
     values: list[bytes]
     position: ChangePosition
@@ -107,7 +110,7 @@ class StoredChanges(NamedTuple):
 
 
 class ChangeLogView:
-    """One state of the change log, from `Store.open_change_log`. Every method may raise DamagedStore and DiskFailed.
+    """A consistent view of the change log, from `Store.open_change_log`. Methods may raise DamagedStore or DiskFailed.
 
     Attributes:
         position: the last command that the store has applied.
@@ -129,39 +132,45 @@ class ChangeLogView:
         self._directory = directory
 
     def read_changes(self, after: ChangePosition, max_bytes: int, until: ChangePosition | None = None) -> StoredChanges:
-        """Return the changes after a position, until they have `max_bytes`. Changes of one command stay together.
+        """Read the next batch of changes after the position `after`, checking that none are missing.
 
-        With `until`, the result also ends before the first change after that position.
+        The batch ends once it reaches `max_bytes`, or after position `until`, but never in the middle of a command.
+        The result includes the position from which the next call continues.
 
         Raises:
-            ChangesTrimmed: some of these changes are no longer in the change log.
+            ChangesTrimmed: some of the requested changes have already been trimmed.
         """
         state = self.state
         if after < state.complete_after:
             raise ChangesTrimmed(position=after, complete_after=state.complete_after)
+
         values: list[bytes] = []
         size_bytes = 0
         last_key = b""
         end_key = KEYS_END if until is None else get_key_after(until)
-        # The offsets show a missing change, except before the first one that is read.
+        # Each change starts at the offset where its predecessor ends, so a mismatch reveals a missing change. The first
+        # offset is known only when reading from the very beginning.
         next_offset = state.begin_offset if after == state.complete_after else None
         for key, value in scan_range(self._cursor, get_key_after(after), KEYS_END, self._directory):
             offset = int.from_bytes(key[_OFFSET])
             if next_offset not in (None, offset):
                 raise self._build_missing_change_error(ChangeKey.unpack(key).position)
             next_offset = offset + len(key) + len(value)
-            if key > end_key or (size_bytes >= max_bytes and key[: _POSITION.size] != last_key[: _POSITION.size]):
+
+            is_batch_full = size_bytes >= max_bytes and key[: _POSITION.size] != last_key[: _POSITION.size]
+            if key > end_key or is_batch_full:
                 position = ChangeKey.unpack(last_key).position if values else after
                 return StoredChanges(values, position, ChangeKey.unpack(key).time_ms)
             values.append(value)
-            size_bytes = size_bytes + len(value)
+            size_bytes += len(value)
             last_key = key
+
         if after < state.last and next_offset != state.end_offset:
             raise self._build_missing_change_error(state.last)
         return StoredChanges(values, max(after, self.position), state.time_ms)
 
     def _build_missing_change_error(self, position: ChangePosition) -> DamagedStore:
-        return DamagedStore(path=self._directory, detail=f"the change log lacks a change at or before {position}")
+        return DamagedStore(path=self._directory, detail=f"the change log is missing a change at or before {position}")
 
     def find_key_after(self, position: ChangePosition) -> ChangeKey | None:
         """Return the key of the first change after a position, or None."""
@@ -174,9 +183,11 @@ class ChangeLogView:
         return None if key is None else ChangeKey.unpack(key)
 
     def find_last_position(self, matches: Callable[[ChangeKey], bool]) -> ChangePosition:
-        """Return the position of the last matching change, or `complete_after`. Matching changes must come first."""
+        """Return the position of the last matching change, or `complete_after` if there is none.
+
+        This is a binary search, so all matching changes must precede all other changes.
+        """
         last_match = self.state.complete_after
-        # A binary search over positions as numbers.
         low = _to_number(last_match)
         high = _to_number(self.state.last)
         while low < high:

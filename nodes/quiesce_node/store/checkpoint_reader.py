@@ -1,4 +1,8 @@
-"""Reads the content of a snapshot from a checkpoint directory or from an open store. Any process may use it."""
+"""Reads the data that goes into a snapshot, from a checkpoint directory or an open store. Any process may use it.
+
+Records are read by page, which is an aligned range of positions in a record cluster. A page is split into segments of
+bounded size, and its stamp is the log index of its last change. See docs/formats/snapshot.md.
+"""
 
 from __future__ import annotations
 
@@ -20,39 +24,43 @@ from quiesce_node.store import keys
 from quiesce_node.store.engine import META, PAGES, RECORDS, Engine, close_on_error, translate_rocksdb_error
 from quiesce_node.store.metadata import read_state_and_definitions
 
-# Yields the keys and values of the column family META from one key up to, but not including, another.
+# A function that yields the keys and values in the META column family, from `begin` (inclusive) to `end` (exclusive).
 MetaScan = Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]]
 
 
 def read_snapshot_databases(definitions: Iterable[Database], scan_meta: MetaScan) -> list[Database]:
-    """Return copies of stored definitions in the order of their names, with their counters and their id allocation.
+    """Return copies of the stored database definitions, sorted by name, with their counters and next ids filled in.
 
-    The database `system` is not included: it describes the running cluster and is not part of a snapshot.
+    The `system` database is omitted, because it describes the running cluster and is not part of a snapshot.
     """
     databases = []
     for stored in sorted(definitions, key=lambda database: database.name):
-        if stored.name != SYSTEM:
-            message = Database()
-            message.CopyFrom(stored)
-            by_id = {cluster.id: cluster for cluster in message.clusters}
-            for key, value in scan_meta(*keys.get_counters_range(stored.id)):
-                cluster_id = keys.parse_counters_key(key)[1]
-                next_position, records = keys.unpack_value(keys.COUNTERS_VALUE, value)
-                if cluster_id in by_id:
-                    by_id[cluster_id].next_position = next_position
-                    by_id[cluster_id].records = records
-                elif next_position:
-                    message.allocation.dropped_clusters[cluster_id] = next_position
-            allocation = message.allocation
-            allocation_key = keys.allocation_key(stored.id)
-            for _, next_ids in scan_meta(allocation_key, allocation_key + b"\x00"):
-                allocation.next_cluster, allocation.next_index = keys.unpack_value(keys.ALLOCATION_VALUE, next_ids)
-            databases.append(message)
+        if stored.name == SYSTEM:
+            continue
+        message = Database()
+        message.CopyFrom(stored)
+
+        clusters_by_id = {cluster.id: cluster for cluster in message.clusters}
+        for key, value in scan_meta(*keys.get_counters_range(stored.id)):
+            _, cluster_id = keys.parse_counters_key(key)
+            next_position, records = keys.unpack_value(keys.COUNTERS_VALUE, value)
+            if cluster_id in clusters_by_id:
+                clusters_by_id[cluster_id].next_position = next_position
+                clusters_by_id[cluster_id].records = records
+            elif next_position:
+                message.allocation.dropped_clusters[cluster_id] = next_position
+
+        allocation = message.allocation
+        allocation_key = keys.allocation_key(stored.id)
+        # This range contains at most one key.
+        for _, next_ids in scan_meta(allocation_key, allocation_key + b"\x00"):
+            allocation.next_cluster, allocation.next_index = keys.unpack_value(keys.ALLOCATION_VALUE, next_ids)
+        databases.append(message)
     return databases
 
 
 def read_cluster_tallies(database: Database, scan_meta: MetaScan) -> dict[int, RecordTally]:
-    """Return count and rolling checksum by record cluster, for a result of `read_snapshot_databases`."""
+    """Return each record cluster's count and rolling checksum. `database` must come from `read_snapshot_databases`."""
     rows = scan_meta(*keys.get_checksums_range(database.id))
     checksums = {keys.parse_counters_key(key)[1]: checksum for key, checksum in rows}
     return {
@@ -96,24 +104,24 @@ class SnapshotReader:
 
     @property
     def level(self) -> int:
-        """The level of the cluster at that entry."""
+        """The cluster level at that entry."""
         return self._state.level.level
 
     @property
     def next_database(self) -> int:
-        """The lowest id that no database has ever had."""
+        """The lowest database id that has never been used."""
         return self._state.next_database
 
     def list_accounts(self) -> list[Account]:
-        """Return the accounts at that entry, sorted by name. They must not be changed."""
+        """Return the user accounts, sorted by name. Do not modify them."""
         return [account for _, account in sorted(self._state.accounts.items())]
 
     def has_diverged(self, node_id: int) -> bool:
-        """Return whether a backup before that entry has found a node to differ from the majority."""
+        """Return whether a node was marked as diverged at the snapshot's log position."""
         return node_id in self._state.diverged.named_at
 
     def read_tallies(self, database: Database) -> dict[int, RecordTally]:
-        """Return count and rolling checksum by record cluster, for a result of `list_databases`. No record is read."""
+        """Return each record cluster's stored count and rolling checksum, for a database from `list_databases`."""
         return read_cluster_tallies(database, partial(self._engine.scan, META))
 
     def list_databases(self) -> list[Database]:
@@ -124,20 +132,21 @@ class SnapshotReader:
         """Return the record clusters whose records `iter_owner_pages` reads."""
         if not (indexes := _list_dictionaries(database)):
             return set()
-        # Imported late, as in `iter_owner_pages`.
+        # Imported lazily, as in `iter_owner_pages`.
         from quiesce_core.schema.compiled_schema import CompiledSchema
 
         schema = CompiledSchema(database)
         return {cluster for index in indexes for cluster in schema.list_cluster_ids(index.class_name)}
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
-        """Yield (page number, bytes) of the owner pages of a database. Format: docs/formats/snapshot.md.
+        """Yield (page number, bytes) for each owner page of a database. See docs/formats/snapshot.md.
 
-        This reads all records that are in a DICTIONARY index. `on_read` gets the number of bytes of each batch.
+        Owner pages list the DICTIONARY index keys that would point to the wrong record if a restore simply rebuilt the
+        index. Finding them requires reading every record in such an index. `on_read` receives each batch's byte count.
         """
         if not (indexes := _list_dictionaries(database)):
             return
-        # These modules take as long to import as all others that a worker needs.
+        # Imported lazily, because these modules would double a worker's import time.
         from quiesce.indexing import plan_index
         from quiesce_core.schema.compiled_schema import CompiledSchema
         from quiesce_node.store.index_entries import find_irregular_key_owners
@@ -147,7 +156,7 @@ class SnapshotReader:
             plan = plan_index(database.id, index)
             clusters = schema.list_cluster_ids(index.class_name)
             owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read)
-            # Each page of records has its own owner pages, so that a change leaves the others as they are.
+            # Group the owners by record page, so that a change to one page leaves the other owner pages identical.
             pages = (
                 page
                 for _, page_owners in groupby(owners, itemgetter(0))
@@ -162,7 +171,7 @@ class SnapshotReader:
             yield cluster, page, keys.STAMP.unpack(value)[0]
 
     def iter_occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the same as `iter_page_stamps` for every page that has records. A missing stamp is 0."""
+        """Yield (record cluster, page number, stamp) for every page that contains records. A missing stamp is 0."""
         begin, end = keys.get_database_range(database_id)
         rows = self._engine.open_iterator(RECORDS, end)
         with self._engine.translate_errors("reading"):
@@ -173,14 +182,13 @@ class SnapshotReader:
                 stamp = self._engine.get(PAGES, keys.RECORD.pack(database_id, cluster, page))
                 yield cluster, page, int.from_bytes(stamp or b"")
                 rows.seek(keys.RECORD.pack(database_id, cluster, (page + 1) << keys.PAGE_SHIFT))
-            # The iterator also stops at a damaged block.
+            # The iterator also becomes invalid at a damaged block, which only `status` reports.
             rows.status()
 
     def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         """Yield the segments of a page as (bytes, number of records). Format: docs/formats/snapshot.md."""
-        begin, end = (
-            keys.RECORD.pack(database_id, cluster, page_number << keys.PAGE_SHIFT) for page_number in (page, page + 1)
-        )
+        begin = keys.RECORD.pack(database_id, cluster, page << keys.PAGE_SHIFT)
+        end = keys.RECORD.pack(database_id, cluster, (page + 1) << keys.PAGE_SHIFT)
         rows = self._engine.open_bulk_iterator(RECORDS, end)
         try:
             rows.seek(begin)
@@ -192,10 +200,10 @@ class SnapshotReader:
             raise translate_rocksdb_error(error, "reading", self._engine.directory) from error
 
     def iter_verified_segments(self, database_id: int, cluster: int) -> Iterator[tuple[int, bytes, int]]:
-        """Yield (page number, bytes, number of records) of a record cluster, and then compare its checksum."""
+        """Yield (page number, bytes, record count) for each segment of a record cluster, then verify its checksum."""
         checksum = EMPTY_CHECKSUM
         for key, _ in self._engine.scan(PAGES, *keys.get_cluster_range(database_id, cluster)):
-            page = keys.RECORD.unpack(key)[2]
+            _, _, page = keys.RECORD.unpack(key)
             for raw, record_count in self.iter_page_segments(database_id, cluster, page):
                 checksum = sum_checksums([checksum, segment_checksum(page, raw)])
                 yield page, raw, record_count
@@ -208,7 +216,7 @@ class CheckpointReader(SnapshotReader):
     """Reads a checkpoint directory. Nothing is written to it, not even by RocksDB's recovery.
 
     Raises:
-        DamagedStore: it is not a checkpoint, or a checksum does not match. Any method may raise this.
+        DamagedStore: the directory is not a checkpoint, or a checksum does not match. Any method may raise this.
         DiskFailed: a disk operation failed.
     """
 

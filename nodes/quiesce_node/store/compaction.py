@@ -1,7 +1,7 @@
-"""Estimates the space that RocksDB's compactions need, and finds dropped data in its tables. Pure.
+"""Estimates the disk space that RocksDB compactions need, and finds dropped data in table files. Does no I/O.
 
-A compaction writes its output before it deletes its input, and rocksdict cannot limit the space that it takes. So the
-node computes the worst case from the tables. A fixed reserve is not enough, because one compaction can exceed it.
+A compaction writes its output before it deletes its input, and rocksdict cannot limit the space that it uses. A fixed
+reserve is not enough, because a single compaction can exceed it, so the node computes the worst case from the tables.
 """
 
 from __future__ import annotations
@@ -18,36 +18,44 @@ from quiesce_node.store.write_stamps import ANCHOR_KEY
 
 
 def estimate_compaction_bytes(tables: Iterable[Table], base_level: int, dropped: Sequence[KeyRange] = ()) -> int:
-    """Return the most that one compaction of a column family writes.
+    """Return the worst-case number of bytes that a single compaction of a column family's tables could write.
 
-    Level 0 is merged with `base_level` as a whole. A table of another level is merged with those that it overlaps in
-    the next level. With `dropped`, only the compaction of these ranges counts, and tables inside them give no output.
+    RocksDB merges all of level 0 with all of `base_level`. At any other level, it merges one table with the tables that
+    overlap it in the next level. If `dropped` ranges are given, only compactions of those ranges are considered, and
+    tables entirely within them produce no output.
     """
     levels: dict[int, list[Table]] = {}
     for table in tables:
-        if not any(key_range.contains(table.first_key) and key_range.contains(table.last_key) for key_range in dropped):
+        if not _is_within_any_range(table, dropped):
             levels.setdefault(table.level, []).append(table)
+
     largest_bytes = sum(table.size_bytes for level in (0, base_level) for table in levels.get(level, ()))
     for level, upper_tables in levels.items():
         if level == 0:
             continue
         lower_tables = sorted(levels.get(level + 1, ()), key=lambda table: table.first_key)
-        offsets = [0, *itertools.accumulate(table.size_bytes for table in lower_tables)]
+        cumulative_bytes = [0, *itertools.accumulate(table.size_bytes for table in lower_tables)]
         for upper in upper_tables:
             if dropped and not any(key_range.overlaps(upper) for key_range in dropped):
                 continue
+            # `lower_tables[begin:end]` are the tables that overlap `upper`.
             begin = bisect.bisect_left(lower_tables, upper.first_key, key=lambda table: table.last_key)
             end = bisect.bisect_right(lower_tables, upper.last_key, key=lambda table: table.first_key)
-            largest_bytes = max(largest_bytes, upper.size_bytes + offsets[end] - offsets[begin])
+            overlapping_bytes = cumulative_bytes[end] - cumulative_bytes[begin]
+            largest_bytes = max(largest_bytes, upper.size_bytes + overlapping_bytes)
     return largest_bytes
 
 
+def _is_within_any_range(table: Table, ranges: Iterable[KeyRange]) -> bool:
+    return any(key_range.contains(table.first_key) and key_range.contains(table.last_key) for key_range in ranges)
+
+
 def estimate_dropped_bytes(tables: Iterable[Table], dropped: Sequence[KeyRange]) -> int:
-    """Return about how many bytes of a column family are in `dropped`. A table that is partly inside counts half."""
+    """Estimate how many bytes of these tables are in the `dropped` ranges. A partly covered table counts as half."""
     dropped_bytes = 0
     for table in tables:
         ranges = [key_range for key_range in dropped if key_range.overlaps(table)]
-        if any(key_range.contains(table.first_key) and key_range.contains(table.last_key) for key_range in ranges):
+        if _is_within_any_range(table, ranges):
             dropped_bytes += table.size_bytes
         elif ranges:
             dropped_bytes += table.size_bytes // 2
@@ -55,28 +63,33 @@ def estimate_dropped_bytes(tables: Iterable[Table], dropped: Sequence[KeyRange])
 
 
 def find_trimmed_ranges(tables: Iterable[Table], change_log: ChangeLogState | None) -> set[KeyRange]:
-    """Return the trimmed range of the change log, if one of its tables begins in it."""
+    """Return the trimmed key range of the change log if any table still starts within it, or else an empty set."""
     end = KEYS_END if change_log is None else get_key_after(change_log.complete_after)
-    # A key of another length is the bound of a range deletion.
+    # A key of any other length is the bound of a range deletion, not a change.
     has_trimmed = any(len(table.first_key) == CHANGE_KEY.size and table.first_key < end for table in tables)
     return {KeyRange(CHANGES, b"", end)} if has_trimmed else set()
 
 
 def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping[str, CompiledSchema]) -> set[KeyRange]:
-    """Return the ranges of dropped databases, record clusters and indexes in which a table begins or ends."""
+    """Return the key ranges of dropped databases, record clusters and indexes that still occupy table files.
+
+    Only the first and last key of each table are inspected, by comparing the ids in them with the current schemas.
+    """
     if family not in (RECORDS, INDEXES, PAGES):
         return set()
-    layout, get_range = (
-        (keys.INDEX, keys.get_index_range) if family == INDEXES else (keys.CLUSTER, keys.get_cluster_range)
-    )
-    live_ids = {
-        schema.id: {index.id for index in schema.definition.indexes} if family == INDEXES else set(schema.clusters)
-        for schema in databases.values()
-    }
+    # Each key starts with a database id, followed by an index id or a record cluster id.
+    if family == INDEXES:
+        layout = keys.INDEX
+        live_ids = {schema.id: {index.id for index in schema.definition.indexes} for schema in databases.values()}
+    else:
+        layout = keys.CLUSTER
+        live_ids = {schema.id: set(schema.clusters) for schema in databases.values()}
+    get_range = keys.get_index_range if family == INDEXES else keys.get_cluster_range
+
     dropped = set()
     for table in tables:
         for key in (table.first_key, table.last_key):
-            # A shorter key is the bound of a range deletion.
+            # Skip the bounds of range deletions, which are shorter than data keys, and the write stamps.
             if len(key) <= layout.size or key >= ANCHOR_KEY:
                 continue
             database_id, part_id = layout.unpack_from(key)

@@ -1,6 +1,7 @@
-"""RocksDB with the options, column families and errors that Quiesce uses.
+"""Wraps RocksDB with the options, column families and error types that Quiesce uses.
 
-Decision 0201 lists the faults of rocksdict that this module works around.
+This is the only module that opens RocksDB. A "table" is one of RocksDB's immutable SST files, and the WAL is its
+write-ahead log. docs/decisions/0201 lists the problems in the rocksdict binding that this module works around.
 """
 
 from __future__ import annotations
@@ -51,35 +52,36 @@ INDEXES = "indexes"
 SCHEMA = "schema"
 META = "meta"
 PAGES = "pages"
-# It is created when the change log is turned on. Until then it reads as empty.
+# This column family is created when the change log is first enabled. Until then, it reads as empty.
 CHANGES = "changes"
 FAMILIES = (RECORDS, INDEXES, SCHEMA, META, PAGES, CHANGES)
 
 CACHE_BYTES = 64 * MEBIBYTE
 # Total size of the memtables of all column families.
 MEMTABLE_BYTES = 32 * MEBIBYTE
-# The sizes of memtables, tables and compactions follow the space that the node keeps free for them, up to this amount.
+# Memtables, tables and compactions are sized in proportion to the disk space reserved for them, up to this amount.
 FULL_WORKSPACE_BYTES = 1 << 30
-# RocksDB's defaults: at these numbers of tables in level 0, it slows down writes and stops them.
+# RocksDB's default numbers of level 0 tables at which it slows down writes, and at which it stops them.
 _LEVEL_0_SLOWDOWN_TABLES = 20
 _LEVEL_0_STOP_TABLES = 36
-# The minimum is a part of RESERVED_FILES.
+# This minimum is included in RESERVED_FILES.
 _MIN_OPEN_FILES = 512
 _MAX_OPEN_FILES = 16_384
 _INFO_LOG_BYTES = 4 * MEBIBYTE
 _LINK_ATTEMPTS = 5
-# A table is compacted if so many of so many neighbouring entries are tombstones. A seek steps over them in about 20 ms.
+# A table is compacted if any window of `_TOMBSTONE_WINDOW` consecutive entries contains this many tombstones. A seek
+# takes about 20 ms to skip over them.
 _DENSE_TOMBSTONES = 36_000
 _TOMBSTONE_WINDOW = 40_000
 _READ_AHEAD_BYTES = 128 << 10
-# Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
+# A hard-linked WAL's name records how many of its bytes belong to the checkpoint, as in `000008.first-512.log`.
 _WAL_LENGTH_INFIX = ".first-"
 
 Batch = WriteBatch
-# A bad sector, or a flipped bit on a file system with checksums, makes the read of a table fail with EIO.
+# I/O errors that mean data loss. Reads fail with EIO on a bad sector, or if a checksumming file system finds damage.
 _LOST_DATA = re.compile(r"No such file|While pread.*Input/output error")
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
-# The lines of the property `rocksdb.sstables`. `live_files` does not tell the column family of a table.
+# Parses the `rocksdb.sstables` property, which is needed because `live_files` omits each table's column family.
 _TABLE_LISTING = re.compile(r"^--- level (\d+) |^ \d+:(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
 
 
@@ -95,12 +97,12 @@ class KeyRange(NamedTuple):
         return self.begin <= key < self.end
 
     def overlaps(self, table: Table) -> bool:
-        """Return whether a table of the same column family may have keys in the range."""
+        """Return whether a table of the same column family may contain keys in the range."""
         return table.first_key < self.end and self.begin <= table.last_key
 
 
 class Table(NamedTuple):
-    """A table file of RocksDB."""
+    """A RocksDB table (SST) file."""
 
     level: int
     size_bytes: int
@@ -109,10 +111,10 @@ class Table(NamedTuple):
 
 
 class Cursor:
-    """Holds an iterator until its engine is closed.
+    """Wraps a RocksDB iterator, so that closing the engine can release it.
 
-    RocksDB stays open as long as one of its iterators exists, and a traceback keeps the local variables of its frames.
-    So use `cursor.rows` each time, and never keep it in a variable.
+    RocksDB stays open for as long as any iterator exists, and a traceback keeps local variables alive. Therefore,
+    always access the iterator as `cursor.rows`, and never assign it to a variable.
     """
 
     def __init__(self, rows: RdictIter, upper_bound: bytes | None = None) -> None:
@@ -129,18 +131,18 @@ class Engine:
     """An open RocksDB directory.
 
     Args:
-        directory: the path. The directory is created if it does not exist.
-        read_only: change nothing in the store. Its directory may get RocksDB's configuration, and the end of
-            `create_unsynced_checkpoint`.
-        strict_wal: the directory is a complete checkpoint, so every record in its WAL must be valid. Otherwise the WAL
-            is read up to the first invalid record, and the Raft log has the rest.
-        workspace_bytes: the free space for flushes and compactions. With less of it, they are smaller.
-        compactions_paused: begin without automatic compactions.
-        cache_bytes: the memory for blocks of tables, with their indexes and filters.
+        directory: created if it does not exist.
+        read_only: do not modify the data. Opening may still write RocksDB's configuration file, and finish the WAL copy
+            that `create_unsynced_checkpoint` deferred.
+        strict_wal: require every WAL record to be valid, as it must be in a complete checkpoint. Otherwise, the WAL is
+            replayed up to the first invalid record, and the rest is reapplied from the Raft log.
+        workspace_bytes: the disk space reserved for flushes and compactions, which are sized to fit.
+        compactions_paused: start with automatic compactions disabled.
+        cache_bytes: the size of the block cache, which also holds index and filter blocks.
 
     Raises:
         DirectoryInUse: the directory is open in another process or in another object.
-        DamagedStore: it is not a store, a checksum does not match, or its column families do not form one state.
+        DamagedStore: the directory is not a store, a checksum does not match, or the column families are inconsistent.
         DiskFailed: a disk operation failed, or the disk is full.
     """
 
@@ -154,26 +156,35 @@ class Engine:
         compactions_paused: bool = False,
         cache_bytes: int = CACHE_BYTES,
     ) -> None:
+        """Open or create a RocksDB database, and raise DamagedStore if its files are inconsistent.
+
+        With `strict_wal`, a truncated write-ahead log counts as damage. `workspace_bytes` is the disk space reserved
+        for compactions, which also determines the memtable and table sizes.
+        """
         self.directory = directory
         self.closed = False
-        # The most that the memtables hold together.
+        # The limit on the total size of all memtables.
         self.memtable_bytes = _compute_memtable_bytes(workspace_bytes)
         self.compactions_paused = compactions_paused
-        # The ranges that were deleted, each with the sequence number after its write. The compactor takes them out.
+        # Deleted ranges, each with the sequence number after its deletion. The compactor consumes this queue.
         self.deleted_ranges: deque[tuple[KeyRange, int]] = deque()
+        # Range deletions that were added to a batch. They move to `deleted_ranges` when it is written.
         self._unwritten_ranges: list[KeyRange] = []
-        # The tables of each column family, and the number of RocksDB's version that they belong to.
+        # Caches each column family's tables as (RocksDB's super version number, tables).
         self._tables: dict[str, tuple[int, Sequence[Table]]] = {}
         self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
         self._cache = Cache(cache_bytes)
         self._workspace_bytes = workspace_bytes
-        access = AccessType.read_only(False) if read_only else AccessType.read_write()
+
+        # Check for the kinds of damage that RocksDB would silently accept.
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
         if read_only:
             _replace_wal_link_with_copy(directory)
         is_new = check_manifest(directory) is None
         check_wal_order(directory)
+
+        access = AccessType.read_only(False) if read_only else AccessType.read_write()
         options = _build_options(self._cache, workspace_bytes, large_memtable=False)
         if read_only:
             # By default, RocksDB starts 16 threads for each column family. This takes longer than opening the tables.
@@ -186,6 +197,8 @@ class Engine:
             self._db = Rdict(str(directory), options, families, access)
             self._families = {name: self._db.get_column_family(name) for name in families}
             self._handles = {name: self._db.get_column_family_handle(name) for name in families}
+
+        # Check that RocksDB recovered all column families to the same write. See `write_stamps.py`.
         with close_on_error(self.close):
             self._check_wal_is_newer_than_tables()
             stamps = {name: list(self._scan_stamps(name)) for name in families}
@@ -196,7 +209,8 @@ class Engine:
         self._unstamped_families = {name for name in families if not stamps[name]}
 
     def _check_wal_is_newer_than_tables(self) -> None:
-        # A lookup stops at the newest file that has its key, whereas a scan compares the sequence numbers in all files.
+        # A lookup stops at the newest file that contains the key, whereas a scan compares sequence numbers across all
+        # files. The two therefore disagree if a stale WAL was replayed over newer tables.
         if self.get(META, APPLIED) != dict(self.scan(META, APPLIED, APPLIED + b"\x00")).get(APPLIED):
             raise DamagedStore(path=self.directory, detail="its write-ahead log is older than its tables")
 
@@ -204,6 +218,7 @@ class Engine:
         return scan_range(self.open_cursor(family, STAMPS_END), ANCHOR_KEY, STAMPS_END, self.directory)
 
     def _add_stamps(self, batch: Batch) -> None:
+        """Add this write's stamp to every column family, and delete the previous stamp. See `write_stamps.py`."""
         previous_key = encode_stamp_key(self._write_number)
         next_key = encode_stamp_key(self._write_number + 1)
         family_count = bytes([len(self._handles)])
@@ -216,13 +231,13 @@ class Engine:
     def _build_family_options(self, family: str) -> Options:
         large_memtable = family in (RECORDS, INDEXES, CHANGES)
         options = _build_options(self._cache, self._workspace_bytes, large_memtable=large_memtable)
-        # A seek holds the interpreter lock, and nothing can interrupt it.
+        # Compact dense tombstones early, because a seek over them holds the GIL and cannot be interrupted.
         options.add_compact_on_deletion_collector_factory(_TOMBSTONE_WINDOW, _DENSE_TOMBSTONES, 0)
         options.set_disable_auto_compactions(self.compactions_paused)
         return options
 
     def create_change_family(self) -> None:
-        """Create the column family of the change log durably, unless it exists."""
+        """Durably create the change log's column family, unless it already exists."""
         if CHANGES not in self._families:
             with self.translate_errors("creating a column family"):
                 self._families[CHANGES] = self._db.create_column_family(CHANGES, self._build_family_options(CHANGES))
@@ -231,7 +246,7 @@ class Engine:
 
     @contextlib.contextmanager
     def translate_errors(self, operation: str) -> Iterator[None]:
-        """Translate exceptions of RocksDB, which are plain Exceptions with a status text."""
+        """Convert RocksDB's errors, which are plain `Exception` objects with a status message, to typed errors."""
         try:
             yield
         except Exception as error:
@@ -252,7 +267,7 @@ class Engine:
         if not keys:
             return []
         try:
-            # A list of keys returns a list, although the stub says otherwise.
+            # Passing a list of keys returns a list, contrary to the type stub.
             values: list[bytes | None] = self._families[family].get(keys)  # type: ignore[arg-type, assignment]
         except Exception as error:
             raise translate_rocksdb_error(error, "reading", self.directory) from error
@@ -277,10 +292,10 @@ class Engine:
         return self._families[family].iter(read_options)
 
     def open_bulk_iterator(self, family: str, end: bytes) -> RdictIter:
-        """Return the same as `open_iterator`, for entries that are read once. Their blocks stay out of the cache."""
+        """Like `open_iterator`, but for data that is read only once: it reads ahead, and does not fill the cache."""
         read_options = ReadOptions()
         read_options.set_iterate_upper_bound(end)
-        # The stub lacks the argument.
+        # The type stub is missing this argument.
         read_options.fill_cache(False)  # type: ignore[call-arg]
         read_options.set_readahead_size(_READ_AHEAD_BYTES)
         return self._families[family].iter(read_options)
@@ -294,15 +309,15 @@ class Engine:
     def create_snapshots(self) -> Mapping[str, Snapshot]:
         """Return snapshots of the column families in which readers look up single keys, for `get_from_snapshot`.
 
-        They show the same state only if no write runs meanwhile.
+        The snapshots are consistent with each other only if no write runs during this call.
         """
         return {RECORDS: self._families[RECORDS].snapshot(), INDEXES: self._families[INDEXES].snapshot()}
 
     def open_scan_iterators(self) -> dict[str, RdictIter]:
         """Return one iterator over the current state of each column family that readers scan.
 
-        As with `create_snapshots`, no write may run meanwhile. Snapshot.iter cannot be used: in rocksdict 0.3.29 it
-        shows the newest state instead of the snapshot.
+        As with `create_snapshots`, no write may run during this call. `Snapshot.iter` cannot be used instead, because
+        in rocksdict 0.3.29 it reads the latest state rather than the snapshot.
         """
         return {name: self._families[name].iter() for name in (RECORDS, INDEXES, META)}
 
@@ -343,7 +358,7 @@ class Engine:
         self._unwritten_ranges.append(KeyRange(family, begin, end))
 
     def write(self, batch: Batch, *, wal: bool = True) -> None:
-        """Write a batch atomically. It survives a crash of the process, but a power failure only after `sync`."""
+        """Write a batch atomically. It survives a process crash, but needs `sync` to survive a power failure."""
         options = WriteOptions()
         if not wal:
             # A property, although the stub declares a method.
@@ -359,7 +374,7 @@ class Engine:
             self.deleted_ranges.append((self._unwritten_ranges.pop(), self.get_sequence_number()))
 
     def sync(self) -> None:
-        """Make everything written durable."""
+        """Make all previous writes durable."""
         with self.translate_errors("fsync"):
             self._db.flush_wal(True)
 
@@ -369,13 +384,14 @@ class Engine:
             for family in list(self._families.values()):
                 family.flush(True)
 
-    # --- space. Any thread may call these methods, also while the engine is closed: it then has no tables.
+    # --- disk space. Any thread may call these methods, even on a closed engine, which reports no tables.
 
     def list_tables(self, family: str) -> Sequence[Table]:
         """Return the tables of a column family."""
         version = self._read_number(family, "current-super-version-number")
         cached_version, tables = self._tables.get(family, (None, ()))
-        if version != cached_version and (column_family := self._families.get(family)) is not None:
+        column_family = self._families.get(family)
+        if version != cached_version and column_family is not None:
             tables = list(_parse_tables(column_family.property_value("rocksdb.sstables") or ""))
             self._tables[family] = version, tables
         return tables
@@ -390,7 +406,7 @@ class Engine:
         return self._read_number(family, "base-level")
 
     def get_oldest_view_sequence(self) -> int:
-        """Return the sequence number of the oldest state that has snapshots."""
+        """Return the sequence number of the oldest open RocksDB snapshot."""
         return self._read_number(RECORDS, "oldest-snapshot-sequence")
 
     def is_compacting(self) -> bool:
@@ -402,29 +418,29 @@ class Engine:
         return sum(self._read_number(family, "cur-size-all-mem-tables") for family in FAMILIES)
 
     def measure_pinned_bytes(self) -> int:
-        """Return the size of the tables that only open iterators still need."""
+        """Return the total size of the obsolete tables that open iterators keep alive."""
         return sum(
             max(0, self._read_number(name, "total-sst-files-size") - self._read_number(name, "live-sst-files-size"))
             for name in FAMILIES
         )
 
     def set_compactions_paused(self, paused: bool) -> None:
-        """Stop or continue automatic compactions. A running one finishes. Holds the interpreter lock briefly."""
+        """Pause or resume automatic compactions. A running compaction is not interrupted. Briefly holds the GIL."""
         for name, family in list(self._families.items()):
-            # Tables gather in level 0 during a pause. They must not stall a write, which holds the interpreter lock.
+            # Level 0 tables pile up during a pause. Raise the thresholds, because a stalled write would hold the GIL.
             backlog = sum(table.level == 0 for table in self.list_tables(name))
             options = {
                 "disable_auto_compactions": str(paused).lower(),
                 "level0_slowdown_writes_trigger": str(_LEVEL_0_SLOWDOWN_TABLES + backlog),
                 "level0_stop_writes_trigger": str(_LEVEL_0_STOP_TABLES + backlog),
             }
-            # On a full disk RocksDB cannot write its file of options. They take effect anyway.
+            # On a full disk, RocksDB cannot write its OPTIONS file, but the options still take effect.
             with contextlib.suppress(DiskFailed, DamagedStore), self.translate_errors("setting options"):
                 family.set_options(options)
         self.compactions_paused = paused
 
     def compact_range(self, key_range: KeyRange) -> None:
-        """Compact a range, also during a pause, without the interpreter lock. rocksdict reports no failure of it."""
+        """Compact a range, even if compactions are paused. Releases the GIL. rocksdict does not report failures."""
         options = CompactOptions()
         # An automatic compaction may have moved a deletion to the last level while a view still needed the data.
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
@@ -433,9 +449,11 @@ class Engine:
 
     def _read_number(self, family: str, name: str) -> int:
         column_family = self._families.get(family)
-        return 0 if column_family is None else column_family.property_int_value(f"rocksdb.{name}") or 0
+        if column_family is None:
+            return 0
+        return column_family.property_int_value(f"rocksdb.{name}") or 0
 
-    # --- copies
+    # --- checkpoints
 
     def create_checkpoint(self, directory: Path) -> None:
         """Copy the store to `directory` with hard links. `directory` must not exist. The copy is durable on return."""
@@ -445,26 +463,26 @@ class Engine:
             sync_directory(directory.parent)
 
     def create_unsynced_checkpoint(self, directory: Path) -> None:
-        """Copy the store to `directory` within a few milliseconds. No write may run meanwhile.
+        """Copy the store to `directory` within a few milliseconds. No write may run during this call.
 
-        `directory` must not exist. The copy survives the end of this process, but a power failure may destroy it.
+        `directory` must not exist. The copy survives a process crash, but a power failure may destroy it.
 
-        RocksDB's own checkpoint flushes the memtables and syncs, and rocksdict holds the interpreter lock meanwhile.
-        This copy has the WAL instead, which RocksDB reads when it opens the copy.
+        RocksDB's own checkpoint flushes the memtables and syncs, all while rocksdict holds the GIL. This method
+        includes the WAL instead, which RocksDB replays when it opens the copy.
         """
         for _ in range(_LINK_ATTEMPTS):
             with contextlib.suppress(OSError):
                 if self._link_files(directory):
                     return
             remove_tree(directory)
-        # For example, the file system may have no hard links.
+        # Fall back to RocksDB's checkpoint, for example if the file system does not support hard links.
         self.create_checkpoint(directory)
 
     def _link_files(self, directory: Path) -> bool:
-        """Copy the files. Return False if RocksDB may have deleted one of them before it was copied.
+        """Hard-link or copy the live store's files into `directory`. Return False if the copy may be incomplete.
 
-        RocksDB records in the MANIFEST that it no longer needs a file before it deletes it. So nothing is missing if
-        the MANIFEST has not changed.
+        RocksDB can delete files in the background, but it always updates the MANIFEST first. The copy is therefore
+        complete if the MANIFEST did not change while the files were being linked.
         """
         manifest = find_manifest(self.directory)
         if manifest is None:
@@ -472,18 +490,18 @@ class Engine:
         manifest_bytes = manifest.stat().st_size
         directory.mkdir()
         names = [path.name for path in self.directory.iterdir()]
-        # RocksDB still appends to the newest WAL. All other files are final.
-        newest_wal = max(
-            (name for name in names if name.endswith(".log")), key=lambda name: (len(name), name), default=""
-        )
+        # RocksDB still appends to the newest WAL, whereas tables and older WALs are immutable.
+        wal_names = [name for name in names if name.endswith(".log")]
+        newest_wal = max(wal_names, key=lambda name: (len(name), name), default="")
+
         for name in names:
             with contextlib.suppress(FileNotFoundError):
                 if name == newest_wal:
-                    # A copy can take 30 ms. The reader makes it: see `_replace_wal_link_with_copy`.
+                    # Copying it can take 30 ms, so only record its current length, and let the reader make the copy.
+                    # See `_replace_wal_link_with_copy`.
                     length = (self.directory / name).stat().st_size
-                    os.link(
-                        self.directory / name, directory / f"{name.removesuffix('.log')}{_WAL_LENGTH_INFIX}{length}.log"
-                    )
+                    wal_number = name.removesuffix(".log")
+                    os.link(self.directory / name, directory / f"{wal_number}{_WAL_LENGTH_INFIX}{length}.log")
                 elif name in (manifest.name, "CURRENT", "rocksdict-config.json"):
                     shutil.copyfile(self.directory / name, directory / name)
                 elif name.endswith((".sst", ".log")):
@@ -491,7 +509,7 @@ class Engine:
         return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
 
     def ingest_tables(self, family: str, paths: list[Path]) -> None:
-        """Move table files into a column family. Open views may see their entries, so the store must have none."""
+        """Move table files into a column family. No view may be open, because it could see the new entries."""
         options = IngestExternalFileOptions()
         options.set_move_files(True)
         # Otherwise the tables get sequence numbers, and RocksDB rewrites all of them later, only to remove the numbers.
@@ -508,8 +526,8 @@ class Engine:
         for cursor in list(self._cursors):
             cursor.close()
         self._handles.clear()
-        # A released column family flushes its memtable, so the next start has no WAL to replay. RocksDB refuses that
-        # flush after its background work has stopped.
+        # Releasing a column family flushes its memtable, which leaves no WAL to replay at the next start. This must
+        # come first, because RocksDB refuses to flush once its background work has stopped.
         self._families.clear()
         self._db.cancel_all_background(True)
         # Rdict.close() would flush first, which is not necessary: no data is lost without it.
@@ -527,7 +545,9 @@ def close_on_error(close: Callable[[], None]) -> Iterator[None]:
 
 
 def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> None:
-    """Write a table file for `Engine.ingest_tables`. The parts have keys and values: at least one, in ascending order.
+    """Write a table file for `Engine.ingest_tables`.
+
+    Each part yields (key, value) pairs. There must be at least one pair, and the keys must ascend across all parts.
 
     Raises:
         DamagedStore: the keys are not in order.
@@ -550,7 +570,7 @@ def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> N
 
 
 def _replace_wal_link_with_copy(directory: Path) -> None:
-    """Replace the link to a WAL by a copy of the part that belongs to the checkpoint. The store may have appended."""
+    """Replace a checkpoint's hard-linked WAL with a copy that omits anything the live store has appended since."""
     for link in directory.glob(f"*{_WAL_LENGTH_INFIX}*.log"):
         number, _, length = link.stem.partition(_WAL_LENGTH_INFIX)
         temporary_path = directory / f"{number}.{os.getpid()}.part"
@@ -594,14 +614,15 @@ def scan_ranges(
     descending: bool = False,
     first_only: bool = False,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the entries of several ranges, as `scan_range` does. The ranges must be in the order of the scan.
+    """Yield the (key, value) entries in several ranges, each from `begin` (inclusive) to `end` (exclusive).
 
-    Each seek steps over all deleted entries up to the next entry, also beyond its range. So a range that the cursor has
-    already reached gets no seek: otherwise each range could step over the same entries again.
-    With `first_only`, each range gives one entry at most.
+    The ranges must be sorted in the direction of the scan. With `first_only`, each range yields at most one entry.
+
+    A seek skips over tombstones until it finds a live entry, even beyond the end of its range. To avoid skipping the
+    same tombstones again and again, no seek is made for a range that the cursor has already reached.
     """
     try:
-        # Where the cursor is. It is empty before the first seek.
+        # The cursor's current key, or empty before the first seek.
         key = b""
         for begin, end in ranges:
             if descending and (not key or key >= end):
@@ -610,6 +631,7 @@ def scan_ranges(
                     cursor.rows.prev()
             elif not descending and (not key or key < begin):
                 cursor.rows.seek(begin)
+
             while cursor.rows.valid() and begin <= (key := cursor.rows.key()) < end:
                 yield key, cursor.rows.value()
                 if first_only:
@@ -619,6 +641,7 @@ def scan_ranges(
                 else:
                     cursor.rows.next()
             if not cursor.rows.valid():
+                # The cursor is either exhausted or at a damaged block, in which case `status` raises.
                 cursor.rows.status()
                 return
     except Exception as error:
@@ -637,16 +660,16 @@ def get_from_snapshot(snapshot: Snapshot, key: bytes, directory: Path) -> bytes 
 
 
 def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exception:
-    """Translate an exception of RocksDB, whose text starts with the kind of error.
+    """Convert a RocksDB error to a typed error, based on its message. An unrecognized message is treated as damage.
 
-    Return other exceptions unchanged.
+    Exceptions that do not come from RocksDB are returned unchanged.
     """
     if type(error) is not Exception:
         return error
     text = " ".join(str(error).split())
     if "lock hold by current process" in text or "While lock file" in text:
         return reasons.directory_in_use(path=path, lock=path / "LOCK")
-    # RocksDB reports some failures of the system as "Corruption: … IO error: …".
+    # Search the entire message, because RocksDB reports some system failures as "Corruption: … IO error: …".
     if "IO error" in text and not _LOST_DATA.search(text):
         kind = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
         return kind(operation=operation, path=path, detail=text)
@@ -667,34 +690,41 @@ def _compute_memtable_bytes(workspace_bytes: int) -> int:
 
 
 def _compute_max_open_files() -> int:
-    """Return how many tables stay open. A large store can have thousands."""
+    """Return how many table files RocksDB may keep open. A large store can contain thousands."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit == resource.RLIM_INFINITY:
         return _MAX_OPEN_FILES
-    # A state transfer opens a second store.
+    # Use only half of the spare file descriptors, because a state transfer opens a second store.
     spare_files = max(0, limit - CONNECTIONS - RESERVED_FILES) // 2
     return min(_MIN_OPEN_FILES + spare_files, _MAX_OPEN_FILES)
 
 
 def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable: bool) -> Options:
+    """Return the RocksDB options for the database, a column family, or a table file writer.
+
+    Memtable, table and compaction sizes scale with `workspace_bytes`, the disk space reserved for compactions.
+    `large_memtable` is for the column families that receive most of the data. `cache` is the shared block cache.
+    """
     memtable_bytes = _compute_memtable_bytes(workspace_bytes)
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     options.set_paranoid_checks(True)
     options.set_compression_type(DBCompressionType.lz4())
+
     options.set_write_buffer_size(memtable_bytes // (4 if large_memtable else 16))
     options.set_max_write_buffer_number(3)
-    # Most keys that are read are not in a memtable. A Bloom filter saves the search for them.
+    # Most lookups miss the memtables, and a Bloom filter avoids searching them.
     options.set_memtable_prefix_bloom_ratio(0.02)
     options.set_memtable_whole_key_filtering(True)
     options.set_db_write_buffer_size(memtable_bytes)
     options.set_max_total_wal_size(2 * memtable_bytes)
-    # With these sizes, a compaction takes about half of the workspace at most.
+
+    # With these sizes, a compaction uses at most about half of the workspace.
     options.set_target_file_size_base(workspace_bytes // 16)
     options.set_max_compaction_bytes(workspace_bytes // 2)
-    # Each compaction of level 0 rewrites the whole next level, unless all new keys are neighbours. So that level is as
-    # small as level 0, as RocksDB's tuning guide advises. That halved the write amplification of large loads.
+    # Each level 0 compaction rewrites the entire next level, unless all new keys are adjacent. Keeping that level as
+    # small as level 0, as RocksDB's tuning guide recommends, halved the write amplification of large loads.
     options.set_max_bytes_for_level_base(memtable_bytes)
     # RocksDB reads the whole manifest at every start.
     options.set_max_manifest_file_size(MEBIBYTE)
@@ -703,17 +733,18 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     options.set_max_open_files(_compute_max_open_files())
     options.set_bytes_per_sync(MEBIBYTE)
     options.set_keep_log_file_num(2)
-    # RocksDB crashes if it begins a new LOG file just after its directory was deleted. The next start repairs the
-    # store, whereas a LOG without a limit would fill the disk.
+    # Rotating the LOG file crashes RocksDB if its directory was just deleted. That is the lesser evil: the next start
+    # repairs the store, whereas an unbounded LOG would fill the disk.
     options.set_max_log_file_size(min(_INFO_LOG_BYTES, workspace_bytes // 32))
+
     table = BlockBasedOptions()
     table.set_block_size(16 << 10)
     table.set_bloom_filter(10, False)
     table.set_format_version(5)
     # A hash table in each block replaces the binary search for a single key.
     table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
-    # Otherwise each table has one block for its index, and one for its filter. With a million records in a table, they
-    # are too large for the cache, and every read of a record would read them from the disk: 0.4 ms instead of 0.02 ms.
+    # Partition the index and filter blocks. For a table with a million records, single blocks are too large for the
+    # cache, so every lookup would read them from disk and take 0.4 ms instead of 0.02 ms.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
     table.set_pin_top_level_index_and_filter(True)

@@ -1,11 +1,11 @@
-"""Entries of indexes: the keys of lookups, and the changes that a new schema requires.
+"""Computes index entries from stored records, for schema changes, index builds and snapshots, and parses lookup keys.
 
-A small new index is filled directly in the store, in bounded batches, before the schema change is written. Its entries
-are not visible until then. After a crash the fill is repeated, with the same result. A large index is built in steps.
-Meanwhile, a write that removes a key leaves a tombstone, so that no step adds the key again from its older checkpoint.
+A small new index is filled directly in the store, in bounded batches, and stays invisible until the schema change is
+written. After a crash, the fill is repeated with the same result. A large index is built in steps from a checkpoint.
+During such a build, a write that removes a key leaves a tombstone, so that a later step does not add the key back.
 
-Changes of an existing index are written in one batch with the schema change. Otherwise a failed change could damage a
-DICTIONARY index: if another record had already taken over a key, the first record would lose it.
+Changes to an existing index are written in the same batch as the schema change. Otherwise, a failed schema change could
+corrupt a DICTIONARY index, because a key that had already moved to another record could not be given back.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal, InvalidOperation
 from itertools import islice, starmap
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,6 +28,7 @@ from quiesce.indexing import (
     plan_index,
 )
 from quiesce.unicode import to_lower_case
+from quiesce.v1.databases_pb2 import IndexDefinition
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import index_keys
 from quiesce_core.schema.bodies import MAX_NESTING, is_nested_too_deeply, make_field_reader
@@ -37,8 +39,8 @@ from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, RECORDS, Batch, Engine
 from quiesce_node.store.keys import ENTRY_RID, RECORD, format_rid, split_record
 
-# The most records whose keys are computed at once, and their size with the keys: usually up to 10,000 entries. Native
-# code holds the interpreter lock meanwhile, so the node does nothing else.
+# Limits on one batch of key computation: the number of records, and their size including the keys. That is usually at
+# most 10,000 entries. Batches must be small, because the native code holds the GIL and blocks the entire node.
 BATCH_RECORDS = 5_000
 _BATCH_BYTES = 256 << 10
 # Indexes, each with the record clusters whose records are added to it or removed from it.
@@ -48,39 +50,61 @@ IndexEntries = list[tuple[bytes, bytes]]
 _decode_json_array = msgspec.json.Decoder(list, float_hook=Decimal).decode
 
 
+class IndexMigration(NamedTuple):
+    """The index updates that a schema change requires."""
+
+    # New indexes, each with the record clusters to fill it from.
+    fills: IndexClusters
+    # Existing indexes, each with the record clusters that it starts to cover.
+    additions: IndexClusters
+    # Existing indexes, each with the record clusters that it no longer covers.
+    removals: IndexClusters
+
+
 def plan_index_changes(
     old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int], dropped_clusters: Iterable[int]
-) -> tuple[IndexClusters, IndexClusters, IndexClusters]:
-    """Return the record clusters that new indexes get, that existing indexes get, and that existing indexes lose.
+) -> IndexMigration:
+    """Work out which record clusters must be added to or removed from each index after a schema change.
 
-    `filled_clusters` have records before the change. The entries of a dropped index are removed with its key range.
+    Only `filled_clusters`, which contain records before the change, are considered. Dropped indexes are not included,
+    because their entire key range is deleted instead.
     """
     before = old_schema.group_clusters_by_indexed_class(filled_clusters)
     after = new_schema.group_clusters_by_indexed_class(filled_clusters.difference(dropped_clusters))
     old_ids = {index.id for index in old_schema.definition.indexes}
     indexes = sorted(filter(is_updated_by_writes, new_schema.definition.indexes), key=lambda index: index.id)
+    new_indexes = [index for index in indexes if index.id not in old_ids]
+    existing_indexes = [index for index in indexes if index.id in old_ids]
 
-    def subtract(groups: dict[str, set[int]], excluded: dict[str, set[int]], *, existing: bool) -> IndexClusters:
-        differences = {name: sorted(group.difference(excluded.get(name, ()))) for name, group in groups.items()}
-        return [
-            (plan_index(new_schema.id, index), clusters)
-            for index in indexes
-            if (index.id in old_ids) == existing and (clusters := differences.get(to_lower_case(index.class_name)))
-        ]
-
-    return (
-        subtract(after, {}, existing=False),
-        subtract(after, before, existing=True),
-        subtract(before, after, existing=True),
+    return IndexMigration(
+        fills=_pair_with_clusters(new_schema.id, new_indexes, after, excluded={}),
+        additions=_pair_with_clusters(new_schema.id, existing_indexes, after, excluded=before),
+        removals=_pair_with_clusters(new_schema.id, existing_indexes, before, excluded=after),
     )
 
 
+def _pair_with_clusters(
+    database: int, indexes: list[IndexDefinition], included: dict[str, set[int]], *, excluded: dict[str, set[int]]
+) -> IndexClusters:
+    """Pair each index with its class's record clusters that are `included` but not `excluded`, if there are any.
+
+    Both mappings are keyed by lowercase class name.
+    """
+    clusters_by_class = {name: sorted(group.difference(excluded.get(name, ()))) for name, group in included.items()}
+    pairs = []
+    for index in indexes:
+        clusters = clusters_by_class.get(to_lower_case(index.class_name))
+        if clusters:
+            pairs.append((plan_index(database, index), clusters))
+    return pairs
+
+
 def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: list[int]) -> None:
-    """Add the records of record clusters to a new index.
+    """Add the records in `clusters` to a new index, writing directly to the store.
 
     Raises:
         DuplicateKey: two records have the same key in a unique index.
-        InvalidDocument: a value in a record does not fit the type of the key.
+        InvalidDocument: a value in a record does not match the index's key type.
     """
     for computed in compute_entries(engine, database, index, clusters):
         entries = _select_entries_to_write(engine, index, computed, {})
@@ -91,10 +115,10 @@ def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: li
 
 
 def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]) -> None:
-    """Add the records of record clusters to an existing index, as part of a batch.
+    """Add the records in `clusters` to an existing index, as part of `batch`.
 
     Raises:
-        DuplicateKey, InvalidDocument: as `fill_new_index`. The caller must discard the batch.
+        DuplicateKey, InvalidDocument: see `fill_new_index`. The caller must discard the batch.
     """
     claimed: dict[bytes, bytes] = {}
     for computed in compute_entries(engine, database, index, clusters):
@@ -104,9 +128,9 @@ def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: In
 def remove_clusters_from_index(
     engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]
 ) -> None:
-    """Remove the records of record clusters from an index, as part of a batch."""
+    """Remove the records in `clusters` from an index, as part of `batch`."""
     for computed in compute_entries(engine, database, index, clusters):
-        # In a DICTIONARY index, another record can have the key.
+        # Check the stored owner first, because in a DICTIONARY index the key may belong to another record.
         stored = _read_stored_values(engine, dict(computed)) if index.unique else dict(computed)
         engine.add_changes(batch, {INDEXES: {key: None for key, value in computed if stored[key] == value}})
         if index.is_building:
@@ -114,38 +138,45 @@ def remove_clusters_from_index(
 
 
 def reconcile_with_writes(engine: Engine, index: IndexPlan, entries: dict[bytes, bytes]) -> dict[bytes, bytes | None]:
-    """Return what the store gets for some neighbouring entries from a checkpoint, at least one.
+    """Reconcile one batch of an online index build with the writes since its checkpoint. Return the changes to store.
 
-    Writes have precedence: an entry with a tombstone is left out, and an entry in the store is never replaced.
+    `entries` is a non-empty run of consecutive entries from the checkpoint. Later writes take precedence: an entry that
+    a write removed, leaving a tombstone, becomes a deletion, and an entry that is already stored is never overwritten.
 
     Raises:
-        DuplicateKey: a write has given a key to another record, and the index is no DICTIONARY.
+        DuplicateKey: a write assigned a unique key to a different record, and this is not a DICTIONARY index.
         InvalidRequest: a key belongs to another index.
     """
     first = min(entries)
     last = max(entries)
     if not all(key.startswith(index.prefix) and keys.is_index_entry(key) for key in (first, last)):
+        # This text is stored in the definition, which replicas compare, so it must not differ between versions.
         raise InvalidRequest(detail=f"a step of the build has keys that do not belong to index `{index.name}`")
     changes: dict[bytes, bytes | None] = dict(entries)
-    bounds = keys.tombstone_key(first, entries[first]), keys.tombstone_key(last, entries[last])
-    for tombstone in _read_neighbours(engine, starmap(keys.tombstone_key, entries.items()), len(entries), *bounds):
+
+    possible_tombstones = starmap(keys.tombstone_key, entries.items())
+    first_tombstone = keys.tombstone_key(first, entries[first])
+    last_tombstone = keys.tombstone_key(last, entries[last])
+    for tombstone in _read_adjacent_keys(engine, possible_tombstones, len(entries), first_tombstone, last_tombstone):
         key, value = keys.parse_tombstone_key(tombstone, unique=index.unique)
         if entries.get(key) == value:
-            # Through this deletion, the change log learns that no record has the key of a DICTIONARY index.
+            # Use an explicit deletion, so that the change log records that a DICTIONARY key has no owner.
             changes[key] = None
-    for key, holder in _read_neighbours(engine, entries, len(entries), first, last).items():
+
+    for key, holder in _read_adjacent_keys(engine, entries, len(entries), first, last).items():
         rid = changes.pop(key, None)
         if rid is not None and rid != holder and not index.replaces_duplicates:
             raise build_duplicate_key_error(index, key, holder, rid)
     return changes
 
 
-def _read_neighbours(
+def _read_adjacent_keys(
     engine: Engine, entry_keys: Iterable[bytes], count: int, first: bytes, last: bytes
 ) -> dict[bytes, bytes]:
-    """Return the stored values of `count` keys from `first` to `last` in order, and perhaps of other keys between them.
+    """Look up `count` keys between `first` and `last`. The result is sorted, and may include other keys in that range.
 
-    The range is usually almost empty, so one scan replaces all lookups. But writes may have put millions of keys there.
+    The range is usually almost empty, so a single scan can replace all the lookups. Writes may have put millions of
+    keys there, however, so this falls back to lookups if the scan finds more than `count` entries.
     """
     rows = dict(islice(engine.scan(INDEXES, first, last + b"\x00"), count + 1))
     if len(rows) <= count:
@@ -154,13 +185,13 @@ def _read_neighbours(
 
 
 def check_key_work(schema: CompiledSchema, index: IndexPlan, rows: Iterable[tuple[bytes, bytes]]) -> None:
-    """Raise InvalidDocument if a write would refuse a stored record, because it has too many keys with a new index."""
+    """Raise InvalidDocument if a new index would give any of these records more keys than a write allows."""
     for _ in pay_for_entries(schema, index, rows, WriteBudget(enforced=True), checks_keys=True):
         pass
 
 
 def _needs_key_check(schema: CompiledSchema, index: IndexPlan) -> bool:
-    """Other indexes add one key to a record. And a recovery must bring back all that has existed."""
+    """Only indexes on lists can add many keys per record. Hidden databases are exempt, so a recovery loses nothing."""
     return bool(index.list_fields) and not schema.importing
 
 
@@ -172,9 +203,10 @@ def pay_for_entries(
     *,
     checks_keys: bool,
 ) -> Iterator[None]:
-    """Pay for the entries of stored records in an index, and yield after each record.
+    """Charge `budget` for computing the index entries of stored records, given as (key, value) `rows`.
 
-    With `checks_keys`, a write must accept the keys of each record. Otherwise the index would prevent its updates.
+    Yields after each record, so that the caller can stop when the budget is exhausted. With `checks_keys`, each record
+    must also stay within the key limit for writes, because the index would otherwise make it impossible to update.
 
     Raises:
         InvalidDocument: a record has too many keys in this index, or in all indexes of its class.
@@ -183,10 +215,13 @@ def pay_for_entries(
     read_fields = make_field_reader(list(field_positions))
     prices = ClassPrices(0, [index], (), field_positions)
     checks_keys = checks_keys and _needs_key_check(schema, index)
+
     for key, value in rows:
         _, cluster, position = keys.RECORD.unpack(key)
         _, kind, body = keys.split_record(value)
-        if checks_keys and (plan := schema.get_cluster_plan(cluster)) and plan.read_fields:
+        plan = schema.get_cluster_plan(cluster) if checks_keys else None
+        if plan is not None and plan.read_fields is not None:
+            # The limit applies to all indexes of the record's class together.
             read_fields = plan.read_fields
             prices = plan.prices
         budget.pay_for_class(prices)
@@ -194,25 +229,29 @@ def pay_for_entries(
         if kind == RecordKind.RECORD_KIND_DOCUMENT:
             budget.pay_for_document(body)
             location = keys.format_rid(cluster, position)
-            budget.pay_for_keys(prices, read_fields(body)[1], location, stored_before=not checks_keys)
+            _, values = read_fields(body)
+            budget.pay_for_keys(prices, values, location, stored_before=not checks_keys)
         yield
 
 
 def _select_entries_to_write(
     engine: Engine, index: IndexPlan, computed: IndexEntries, claimed: dict[bytes, bytes]
 ) -> dict[bytes, bytes]:
-    """Return the entries that the store should get. `claimed` are earlier ones that are not in the store yet.
+    """Check a batch of computed index entries for duplicates, and return the entries that need to be written.
+
+    `claimed` holds the unique keys from earlier batches that are not in the store yet. This batch's keys are added.
 
     Raises:
-        DuplicateKey: two records have the same key in a unique index. The error is about the first record whose key
-            is in `claimed` or in the store, on every replica.
+        DuplicateKey: two records have the same key in a unique index. The first conflicting record is reported, so
+            that the error is the same on every replica.
     """
     if index.replaces_duplicates:
-        # The last record has the key.
+        # In a DICTIONARY index, the last record wins.
         return dict(computed)
     if not index.unique:
         # RocksDB writes sorted keys faster.
         return dict(sorted(computed))
+
     stored = _read_stored_values(engine, dict(computed))
     for key, rid in computed:
         holder = claimed.setdefault(key, rid)
@@ -224,7 +263,7 @@ def _select_entries_to_write(
 
 
 def _read_stored_values(engine: Engine, entry_keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
-    """Return the values of keys in the store, in the order of the keys. RocksDB finds them faster then."""
+    """Look up index keys in the store. They are sorted first, because RocksDB finds sorted keys faster."""
     ordered = sorted(entry_keys)
     return dict(zip(ordered, engine.get_many(INDEXES, ordered), strict=True))
 
@@ -237,8 +276,9 @@ def clear_index(engine: Engine, database: int, index: int) -> None:
 
 
 def build_duplicate_key_error(index: IndexPlan, key: bytes, holder: bytes, other: bytes) -> DuplicateKey:
-    """Return the error for a key that belongs to `holder` and that `other` needs too."""
-    rid, other_rid = (format_rid(*ENTRY_RID.unpack(packed_rid)) for packed_rid in (holder, other))
+    """Return the error for record `other` claiming a unique key that belongs to record `holder`."""
+    rid = format_rid(*ENTRY_RID.unpack(holder))
+    other_rid = format_rid(*ENTRY_RID.unpack(other))
     return DuplicateKey(key=index.format_entry_key(key), index=index.name, rid=rid, other=other_rid)
 
 
@@ -249,24 +289,31 @@ def compute_entries(
     clusters: list[int],
     on_read: Callable[[int], None] = lambda _: None,
 ) -> Iterator[IndexEntries]:
-    """Yield the entries of the records in record clusters, in the order of the records."""
+    """Scan the records in `clusters`, and yield their index entries in batches, in record order.
+
+    `on_read` receives the number of bytes read for each batch.
+
+    Raises:
+        InvalidDocument: a record cannot be indexed. The entries of the preceding records are yielded first.
+    """
     compute_keys = build_key_extractor(index)
     for cluster in clusters:
         begin, end = keys.get_cluster_range(database, cluster)
         scan = engine.open_cursor(RECORDS, end)
-        last_rid: bytes | None = begin
         with engine.translate_errors("reading"):
             scan.rows.seek(begin)
-            while last_rid is not None:
+            has_more = True
+            while has_more:
                 computed: IndexEntries = []
                 try:
                     _, bytes_read, last_rid = index_keys(
                         index, scan.rows, BATCH_RECORDS, _BATCH_BYTES, compute_keys, computed
                     )
                 finally:
-                    # Also if a record is refused: an earlier one can have a duplicate key. Then this is the error.
+                    # Yield even on an error. If an earlier record has a duplicate key, the caller reports that instead.
                     yield computed
                 on_read(bytes_read)
+                has_more = last_rid is not None
 
 
 def find_irregular_key_owners(
@@ -276,25 +323,30 @@ def find_irregular_key_owners(
     clusters: list[int],
     on_read: Callable[[int], None],
 ) -> Iterator[tuple[tuple[int, int], KeyOwner]]:
-    """Yield the keys of a DICTIONARY index that a restore would give to another record, with their owners.
+    """Yield the keys of a DICTIONARY index whose actual owner differs from the owner that a rebuild would choose.
 
-    A restore gives a key to the highest record id, but writes give it to the last writer. There is one item for
-    each key of a record whose owner is a lower id, or none. It begins with the record cluster and the page of that
-    record. The order is that of the records, and then of the keys. `on_read` gets the number of bytes of each batch.
+    When a restore rebuilds the index, the highest record id wins a shared key, whereas in normal operation the last
+    writer wins. A snapshot must therefore list each key of a record that is owned by a lower id, or by no record.
+
+    Each item is ((record cluster, page) of that record, (key, actual owner or None)), ordered by record and then by
+    key. `on_read` receives the number of bytes read for each batch.
     """
-    # A record that does not fit the index must not stop the backup of all databases. The restore names it.
+    # One record that cannot be indexed must not prevent the backup of all databases. The restore will report it.
     with contextlib.suppress(InvalidDocument):
         for entries in compute_entries(engine, database, index, clusters, on_read):
             owners = _read_stored_values(engine, dict(entries))
-            for rid, key in sorted((rid, key) for key, rid in entries if (owners[key] or b"") < rid):
+            irregular = [(rid, key) for key, rid in entries if (owners[key] or b"") < rid]
+            for rid, key in sorted(irregular):
                 cluster, position = ENTRY_RID.unpack(rid)
                 owner = owners[key]
                 owner_rid = None if owner is None else ENTRY_RID.unpack(owner)
-                yield (cluster, position >> keys.PAGE_SHIFT), (key[len(index.prefix) :], owner_rid)
+                page = position >> keys.PAGE_SHIFT
+                key_without_prefix = key[len(index.prefix) :]
+                yield (cluster, page), (key_without_prefix, owner_rid)
 
 
 def build_key_extractor(index: IndexPlan) -> Callable[[bytes, bytes], list[bytes]]:
-    """Return a function that computes the keys of a row, for records that `index_keys` does not handle itself."""
+    """Return a function that computes a stored record's index keys, as a fallback for the native `index_keys`."""
     names = list(dict.fromkeys(index.names))
     field_positions = {name: field_position for field_position, name in enumerate(names)}
     read_fields = make_field_reader(names)
@@ -304,13 +356,9 @@ def build_key_extractor(index: IndexPlan) -> Callable[[bytes, bytes], list[bytes
         if kind != RecordKind.RECORD_KIND_DOCUMENT:
             return []
         _, cluster, position = RECORD.unpack(key)
-        return build_index_entries(
-            index,
-            read_fields(body)[1],
-            field_positions,
-            ENTRY_RID.pack(cluster, position),
-            format_rid(cluster, position),
-        )
+        _, values = read_fields(body)
+        rid = ENTRY_RID.pack(cluster, position)
+        return build_index_entries(index, values, field_positions, rid, format_rid(cluster, position))
 
     return extract_keys
 
@@ -321,22 +369,24 @@ def parse_lookup_key(index: IndexPlan, key_json: bytes) -> bytes:
 
 
 def parse_lookup_keys(index: IndexPlan, json_keys: Collection[bytes]) -> list[bytes]:
-    """Return the entry keys for JSON arrays with one value per field.
+    """Convert lookup keys from a client to stored index keys. Each is a JSON array with one value per indexed field.
 
     Raises:
-        InvalidRequest: a key is not such an array, or a value does not fit its field.
+        InvalidRequest: a key is not such an array, or a value does not match its field's type.
     """
-    # Replicas store the outcome of a write, so it must not depend on where their interpreter stops a recursion.
+    # Check the depth explicitly. Replicas store a write's outcome, so it must not depend on Python's recursion limit.
     if any(is_nested_too_deeply(key_json) for key_json in json_keys if len(key_json) > MAX_NESTING):
-        raise InvalidRequest(detail=f"the key is not a JSON array of at most {MAX_NESTING} levels")
+        raise InvalidRequest(detail=f"the key is nested more than {MAX_NESTING} levels deep")
     try:
         rows = list(map(_decode_json_array, json_keys))
     except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
         raise InvalidRequest(detail=f"the key is not a JSON array: {error}") from None
-    if wrong_counts := set(map(len, rows)) - {len(index.fields)}:
+    wrong_counts = set(map(len, rows)) - {len(index.fields)}
+    if wrong_counts:
         raise InvalidRequest(
-            detail=f"index `{index.name}` has {len(index.fields)} fields, the key {min(wrong_counts)} values"
+            detail=f"index `{index.name}` has {len(index.fields)} fields, but the key has {min(wrong_counts)} values"
         )
+
     prefix = index.prefix
     try:
         if encode_single := index.encode_single:

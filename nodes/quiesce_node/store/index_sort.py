@@ -1,7 +1,8 @@
-"""Sorts the entries of indexes in bounded memory, for a restore or an index build: an external merge sort.
+"""An external merge sort for index entries, which lets restores and index builds run in bounded memory.
 
-In the order of the records, RocksDB would rewrite each entry once per level, and a unique index would need a lookup for
-each key. Both grow with the index. The loops are in core/native/src/index_sort.rs.
+If the entries were written in record order instead, RocksDB would rewrite each of them once per level, and a unique
+index would need a lookup for every key. Both costs grow with the index. The inner loops are in
+core/native/src/index_sort.rs.
 """
 
 from __future__ import annotations
@@ -19,17 +20,19 @@ from quiesce.indexing import IndexPlan
 from quiesce_core._native import RunBuffer, RunMerger
 from quiesce_node.store.index_entries import build_duplicate_key_error, build_key_extractor
 
-# The memory for the entries that are sorted at once, which form a run, and for a block of each run during the merge.
+# The size of a run, which is a group of entries that is sorted in memory.
 RUN_BYTES = 32 << 20
+# The merge holds one block of this size in memory for each run.
 BLOCK_BYTES = 16 << 10
-# About 8,000 entries with numbers as keys. A node applies a batch without interruption, and writes wait meanwhile.
+# About 8,000 entries with numeric keys. Client writes have to wait while a node applies a batch.
 BATCH_BYTES = 224 << 10
 
 
 class IndexSorter:
-    """Takes segments first, and then yields their entries. `directory` gets a temporary file until `close`.
+    """Sorts index entries. First call `add_segment` for all records, then read the entries with `iter_batches`.
 
-    Any number of indexes share the memory, because each key begins with the prefix of its index.
+    Runs are spilled to a temporary file in `directory`, which `close` deletes. One sorter can handle any number of
+    indexes, because each key starts with its index's prefix.
 
     Raises:
         DiskFailed, OSError: the temporary file cannot be written or read. Any method may raise this.
@@ -44,17 +47,17 @@ class IndexSorter:
         self._get_key_extractor = cache(build_key_extractor)
 
     def add_segment(self, index: IndexPlan, key_prefix: bytes, page: int, raw: bytes) -> None:
-        """Add the records of a well-formed segment to an index. `key_prefix` has their database and record cluster.
+        """Add the index entries of a well-formed segment. `key_prefix` identifies its database and record cluster.
 
         Raises:
-            InvalidDocument: a value in a record does not fit the type of the key.
+            InvalidDocument: a value in a record does not match the index's key type.
         """
         self._buffer.add_segment(index, key_prefix, page, raw, self._get_key_extractor(index), self._write_run)
 
     def iter_batches(self, index: IndexPlan, batch_bytes: int = BATCH_BYTES) -> Iterator[dict[bytes, bytes]]:
-        """Yield the entries of an index in the order of their keys. All indexes with a lower prefix must be read first.
+        """Yield the entries of an index in key order. All indexes with a lower prefix must be read first.
 
-        In a DICTIONARY index, the highest record id gets a key.
+        If several records share a key in a DICTIONARY index, the highest record id wins.
 
         Raises:
             DuplicateKey: two records have the same key in a unique index.
@@ -67,9 +70,9 @@ class IndexSorter:
 
     def close(self) -> None:
         """Remove the temporary file."""
-        # The garbage collector cannot see the references of the merger to this object.
+        # Break the reference cycle through the native merger, which the garbage collector cannot see.
         self._merger = None
-        # On a full disk, the flush of the buffer fails. Its content is not needed any more.
+        # Flushing the file buffer fails on a full disk, but its contents are no longer needed.
         with contextlib.suppress(OSError):
             self._file.close()
 
@@ -82,9 +85,10 @@ class IndexSorter:
     def _read_run(self, offset: int, lengths: Iterable[int], crcs: Iterable[int]) -> Iterator[bytes]:
         for length, crc in zip(lengths, crcs, strict=True):
             self._file.seek(offset)
-            # Records are compared with their checksums later, but there is nothing to compare an index with.
-            if zlib.crc32(block := self._file.read(length)) != crc:
-                detail = "a temporary file has changed on the disk"
+            block = self._file.read(length)
+            # Unlike records, index entries have no checksum that would reveal corruption later.
+            if zlib.crc32(block) != crc:
+                detail = "a temporary sort file was corrupted on disk"
                 raise DiskFailed(operation="read", path=self._directory, detail=detail)
             yield block
             offset += length

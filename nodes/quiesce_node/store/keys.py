@@ -1,6 +1,6 @@
-"""The keys and values in the column families of the store. docs/formats/record.md describes every byte.
+"""The binary layout of the store's keys and values. docs/formats/record.md describes every byte.
 
-All integers are big-endian, so that the byte order of RocksDB is the numeric order.
+All integers are big-endian, so that RocksDB's bytewise ordering matches numeric ordering.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from functools import partial
 
 from quiesce.errors import DamagedStore
 
-# A page has 2^10 positions. It is the unit in which snapshots find and compare changes.
+# A page spans 2^10 positions. It is the unit in which snapshots detect and compare changes.
 PAGE_SHIFT = 10
 
 MAX_VERSION = (1 << 31) - 1
@@ -19,7 +19,7 @@ MAX_IMPORTED_VERSION = (1 << 30) - 1
 
 DATABASE = struct.Struct(">I")
 CLUSTER = struct.Struct(">IH")
-# The key of a record: database, record cluster, position. The key of a page has a page number instead of the position.
+# A record key: database, record cluster and position. A page key contains a page number instead of the position.
 RECORD = struct.Struct(">IHQ")
 # Version and kind. The body follows.
 RECORD_HEADER = struct.Struct(">IB")
@@ -48,10 +48,10 @@ VERSION_VALUE = struct.Struct(">I")
 ALLOCATION_VALUE = struct.Struct(">II")
 SESSION_VALUE = struct.Struct(">QQ")
 WORK_VALUE = struct.Struct(">Q")
-# The progress of an index build: the records that were read, and the added entries.
+# The progress of an index build: the numbers of records read and entries added.
 BUILD_VALUE = struct.Struct(">QQ")
-# Follows the prefix of an index in the keys of its build. They come after all entries, because each step writes the
-# progress: before the entries, it would make each new table overlap all earlier ones, and compactions rewrite those.
+# Follows the index prefix in the temporary keys of a build, so that they sort after all entries. Every step writes the
+# progress key. If it sorted first, each new table would overlap all earlier tables, and compactions would rewrite them.
 BUILD_TAG = b"\xff"
 
 _COUNTERS = struct.Struct(">cIH")
@@ -61,27 +61,27 @@ _OUTCOME = struct.Struct(">cQQ")
 _AUDIT = struct.Struct(">2sBQ")
 
 COUNTERS_PREFIX = b"c"
-# The start of the keys of a record cluster follows.
+# These two prefixes are followed by a `CLUSTER` key.
 CHECKSUM_PREFIX = b"x"
 HIGHEST_VERSION_PREFIX = b"v"
 ALLOCATION_PREFIX = b"n"
 SESSION_PREFIX = b"s"
 OUTCOME_PREFIX = b"o"
-# The name of a user follows.
+# These two prefixes are followed by a user name.
 ACCOUNT_PREFIX = b"u/"
 WORK_PREFIX = b"w/"
 AUDIT_PREFIX = b"a/"
-# The digest of a part of a large change follows. A standby keeps the parts until it has all.
+# Followed by the digest of one part of a large change. A standby keeps the parts until all of them have arrived.
 CHANGE_PART_PREFIX = b"p/"
 
 
-# Every write creates such keys, so these are native calls.
+# These builders use `partial` to avoid the overhead of a Python function, because every write creates such keys.
 
 # (database, record cluster) → the meta key for the next position and the number of records of a record cluster.
 counters_key = partial(_COUNTERS.pack, COUNTERS_PREFIX)
 # (database, record cluster) → the meta key for the rolling checksum of a record cluster.
 checksum_key = partial(_COUNTERS.pack, CHECKSUM_PREFIX)
-# (database, record cluster) → the meta key for the highest version that a write has seen in a record cluster.
+# (database, record cluster) → the meta key for the highest version written or deleted in a record cluster.
 highest_version_key = partial(_COUNTERS.pack, HIGHEST_VERSION_PREFIX)
 # (database) → the meta key for the next record cluster id and the next index id of a database.
 allocation_key = partial(_ALLOCATION.pack, ALLOCATION_PREFIX)
@@ -94,25 +94,26 @@ audit_key = partial(_AUDIT.pack, AUDIT_PREFIX)
 
 
 def parse_counters_key(key: bytes) -> tuple[int, int]:
-    """Return database and record cluster of a key from `counters_key` or `checksum_key`."""
+    """Return (database, record cluster) for a key built by `counters_key` or `checksum_key`."""
     _, database, cluster = _COUNTERS.unpack(key)
     return database, cluster
 
 
 def parse_session_key(key: bytes) -> int:
-    """Return the session of a key from `session_key`."""
+    """Return the session id in a key built by `session_key`."""
     return int(_SESSION.unpack(key)[1])
 
 
 def parse_outcome_key(key: bytes) -> tuple[int, int]:
-    """Return session and sequence of a key from `outcome_key`."""
+    """Return (session id, sequence number) for a key built by `outcome_key`."""
     _, session, sequence = _OUTCOME.unpack(key)
     return session, sequence
 
 
 def get_counters_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of the counters of all record clusters in a database."""
-    return COUNTERS_PREFIX + DATABASE.pack(database), get_prefix_end(COUNTERS_PREFIX + DATABASE.pack(database))
+    prefix = COUNTERS_PREFIX + DATABASE.pack(database)
+    return prefix, get_prefix_end(prefix)
 
 
 def get_checksums_range(database: int) -> tuple[bytes, bytes]:
@@ -128,7 +129,7 @@ def get_highest_versions_range(database: int) -> tuple[bytes, bytes]:
 
 
 def get_change_parts_range() -> tuple[bytes, bytes]:
-    """Return the key range of the parts of a large change."""
+    """Return the key range in which a standby stores the parts of a large change."""
     return CHANGE_PART_PREFIX, get_prefix_end(CHANGE_PART_PREFIX)
 
 
@@ -150,12 +151,12 @@ def get_index_range(database: int, index: int) -> tuple[bytes, bytes]:
 
 
 def get_build_range(database: int, index: int) -> tuple[bytes, bytes]:
-    """Return the range of the keys that an index has only during its build: the progress, and the tombstones."""
+    """Return the range of the keys that exist only while an index is being built: its progress and its tombstones."""
     return progress_key(database, index), get_index_range(database, index)[1]
 
 
 def is_index_entry(key: bytes) -> bool:
-    """Return whether a key of an index is outside of `get_build_range`."""
+    """Return whether a key is a real index entry, rather than a progress key or tombstone of a build."""
     return key[INDEX.size :] < BUILD_TAG
 
 
@@ -165,12 +166,12 @@ def progress_key(database: int, index: int) -> bytes:
 
 
 def tombstone_key(key: bytes, value: bytes) -> bytes:
-    """Return the key which says that an entry was removed during the build of its index. It keeps their order."""
+    """Return the key that marks an entry as removed during an index build. Tombstones sort like their entries."""
     return key[: INDEX.size] + BUILD_TAG + key[INDEX.size :] + value
 
 
 def parse_tombstone_key(tombstone: bytes, *, unique: bool) -> tuple[bytes, bytes]:
-    """Return key and value of the entry for a key from `tombstone_key`."""
+    """Return (key, value) of the index entry that a tombstone refers to."""
     entry = tombstone[: INDEX.size] + tombstone[INDEX.size + len(BUILD_TAG) :]
     return (entry[: -ENTRY_RID.size], entry[-ENTRY_RID.size :]) if unique else (entry, b"")
 
@@ -188,10 +189,10 @@ def unpack_value(layout: struct.Struct, value: bytes) -> tuple[int, ...]:
     """Return the numbers in a stored value.
 
     Raises:
-        DamagedStore: the value has the wrong length. A struct.error would count as a bug in the current command.
+        DamagedStore: the value has the wrong length. A struct.error would be mistaken for a bug in the current command.
     """
     if len(value) != layout.size:
-        raise DamagedStore(path="meta", detail=f"a value of {len(value)} bytes should have {layout.size}")
+        raise DamagedStore(path="meta", detail=f"a stored value is {len(value)} bytes long instead of {layout.size}")
     return layout.unpack(value)
 
 
@@ -209,7 +210,7 @@ def get_record_kind(value: bytes) -> int:
 
 
 def split_record(value: bytes) -> tuple[int, int, bytes]:
-    """Return version, kind and body of a stored record.
+    """Split a stored record into (version, kind, body).
 
     Raises:
         DamagedStore: the value is shorter than its header.

@@ -1,8 +1,8 @@
-"""Builds a store from the records of a snapshot.
+"""Builds a new store from the records of a snapshot, for a restore.
 
-The records arrive in key order, and the entries of indexes are sorted. So both are written to table files that RocksDB
-imports directly, without its WAL and its memtables. Until `finish`, the store has no format mark, so an unfinished
-store cannot be mistaken for a complete one.
+Records arrive in key order and index entries are sorted, so both can be written to table files that RocksDB ingests
+directly, bypassing its WAL and memtables. Only `finish` writes the format marker, so an unfinished store cannot be
+mistaken for a complete one.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ from quiesce_node.store.restore_workers import (
 )
 from quiesce_node.store.store import Store
 
-# The data for one table file, before compression.
+# The size limits for one table file, before compression.
 MIN_TABLE_BYTES = 8 << 20
 MAX_TABLE_BYTES = 128 << 20
 
 
 class UnfitIndex(Exception):
-    """The records of a database do not fit one of its indexes. `detail` says why."""
+    """An index cannot be rebuilt from the restored records. `detail` explains why."""
 
     def __init__(self, database: str, index: str, detail: str) -> None:
         super().__init__(database, index, detail)
@@ -61,9 +61,9 @@ class UnfitIndex(Exception):
 
 
 class StoreLoader:
-    """Loads records into a new store directory (the node's `store`).
+    """Bulk-loads a new store directory. Call `add_database`, then `load_records`, and finally `finish`.
 
-    Databases that are created later get ids from `next_database` on, and above those of the loaded ones.
+    Databases created after the restore get ids that are at least `next_database`, and higher than any loaded id.
 
     Raises:
         DirectoryNotEmpty: the directory is not empty.
@@ -71,45 +71,54 @@ class StoreLoader:
     """
 
     def __init__(self, directory: Path, next_database: int = 1, workers: RestoreWorkers | None = None) -> None:
+        """Create a store in an empty directory, to be bulk loaded by a restore. `next_database` is the next free id."""
         if directory.exists() and any(directory.iterdir()):
             raise reasons.directory_not_empty(path=directory)
         self._store = Store(directory)
         self._engine = self._store.engine
-        # What a `CheckpointReader` can open after `finish`.
+        # The RocksDB directory, which a `CheckpointReader` can open after `finish`.
         self.directory = self._engine.directory
         self._table_directory = directory / "store-loading"
         with close_on_error(partial(self._store.close, sync=False)):
             self._table_directory.mkdir()
-            # The tables are imported at the end. Until then, the store must not look like a new one.
+            # The tables are only ingested at the end. Write one key now, so that an interrupted restore is not mistaken
+            # for a new, empty store.
             batch = self._engine.create_batch()
             self._engine.add_changes(batch, {META: {keys.CLOCK: bytes(8)}})
             self._engine.write(batch)
             self._sorter = IndexSorter(self._table_directory)
+
         self._databases: dict[int, CompiledSchema] = {}
-        # (next position, number of records) by (database, record cluster).
+        # The tuple keys below are all (database id, record cluster id).
+        # The (next position, record count) of each record cluster.
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
         self._indexes_by_cluster: defaultdict[tuple[int, int], list[IndexPlan]] = defaultdict(list)
+        # The sum of the record hashes, which becomes the record cluster's checksum.
         self._hash_sums: Counter[tuple[int, int]] = Counter()
-        # Only for a standby, whose promotion needs them for the version floors and must not read the records.
+        # Tracked only for a standby, so that a promotion can set version floors without reading the records.
         self._highest_versions: Counter[tuple[int, int]] = Counter()
-        # The values of the allocation keys, by database.
+        # The encoded (next record cluster id, next index id), by database id.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
-        # Further state, by its meta key.
+        # The accounts and the replication state, by meta key.
         self._messages: dict[bytes, Account | Replication] = {}
+        # The keys of all loaded pages, for which `finish` writes page stamps.
         self._pages: set[bytes] = set()
         self._workers = workers
         self._record_tables: list[Path] = []
-        self._table_number = self._loaded_bytes = 0
+        self._table_number = 0
+        self._loaded_bytes = 0
 
     def add_database(self, database: Database) -> int:
-        """Add a database with its schema. Return its id, which does not change.
+        """Register a database definition from a snapshot, so that its records can be loaded. Return its id, unchanged.
 
         Raises:
-            InvalidRequest: it has no id, or the id of another database.
+            InvalidRequest: the id is missing, or is already used by another database.
         """
         if not database.id or database.id in self._databases:
             raise InvalidRequest(detail=f"database `{database.name}` has the invalid id {database.id}")
+
+        # The store keeps next ids and counters outside the definition. Records are recounted as they are loaded.
         message = Database()
         message.CopyFrom(database)
         allocation = get_id_allocation(database)
@@ -121,7 +130,9 @@ class StoreLoader:
             self._counters[message.id, cluster.id] = (cluster.next_position, 0)
             cluster.ClearField("next_position")
             cluster.ClearField("records")
-        schema = self._databases[message.id] = CompiledSchema(message)
+
+        schema = CompiledSchema(message)
+        self._databases[message.id] = schema
         for definition in message.indexes:
             if definition.maintained:
                 index = plan_index(message.id, definition)
@@ -140,29 +151,33 @@ class StoreLoader:
     def load_records(
         self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes = b""
     ) -> None:
-        """Load well-formed segments, in the order of their records. Other workers may finish this later.
+        """Write well-formed segments of one record cluster to table files, and feed their records to the index sort.
 
-        A record cluster may be loaded in several calls. Each call continues after the previous one. `checksum` is
-        that of the records in this call. Without it, the loader hashes them.
+        The segments must be in record order, also across several calls for the same record cluster. Tables may be
+        handed to worker processes, which `finish` waits for. `checksum` covers the records in this call, and is
+        computed here if it is empty.
 
         Raises:
             UnknownRecordCluster: the database has no such record cluster.
             DamagedStore: the records are not in order.
-            UnfitIndex: a record does not fit an index.
+            UnfitIndex: a record cannot be indexed.
         """
-        self._databases[database_id].get_cluster(cluster)
+        self._databases[database_id].get_cluster(cluster)  # raises if it does not exist
         if checksum:
             self._hash_sums[database_id, cluster] += int.from_bytes(checksum)
         else:
             segments = self._hash_segments(database_id, cluster, segments)
+
         key_prefix = keys.CLUSTER.pack(database_id, cluster)
         remaining = iter(segments)
+        # Each iteration writes one table, and consumes as many of the remaining segments as fit in it.
         for first in remaining:
-            table_segments = self._take_table_segments(database_id, cluster, chain([first], remaining))
+            table_segments = self._load_segments_for_table(database_id, cluster, chain([first], remaining))
             path = self._allocate_table_path()
             self._record_tables.append(path)
             if self._workers is not None and self._workers.has_capacity():
-                spool_segments(spool_path := path.with_suffix(".segments"), table_segments)
+                spool_path = path.with_suffix(".segments")
+                spool_segments(spool_path, table_segments)
                 self._workers.submit(partial(write_spooled_table, path, key_prefix, spool_path))
             else:
                 write_record_table(path, key_prefix, table_segments)
@@ -172,19 +187,25 @@ class StoreLoader:
             self._hash_sums[database_id, cluster] += int.from_bytes(segment_checksum(page, raw))
             yield page, raw
 
-    def _take_table_segments(
+    def _load_segments_for_table(
         self, database_id: int, cluster: int, segments: Iterable[PageSegment]
     ) -> Iterator[PageSegment]:
-        """Yield the segments for one table, count their records, and pass them to the sort of the indexes."""
-        # At the end, all wait for the last table. So a table is a small part of all.
-        end_bytes = self._loaded_bytes + min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
+        """Consume and yield the (page number, encoded records) segments for one RocksDB table (SST) file.
+
+        Stops once the file is large enough, and leaves the remaining segments for the next call. Each segment is also
+        registered with the loader: it updates the record cluster's counters, and its index keys go to the sorter.
+        """
+        # Keep each table small relative to the total, because all workers end up waiting for the last table.
+        table_bytes = min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
+        end_bytes = self._loaded_bytes + table_bytes
+        is_standby = keys.REPLICATION in self._messages
         for page, raw in segments:
             next_position, count = self._counters[database_id, cluster]
             next_position = max(next_position, get_position_range(page, raw).stop)
             self._counters[database_id, cluster] = (next_position, count + parse_record_count(raw))
             self._pages.add(keys.RECORD.pack(database_id, cluster, page))
             self._loaded_bytes += len(raw)
-            if keys.REPLICATION in self._messages:
+            if is_standby:
                 highest_version = max(self._highest_versions[database_id, cluster], find_highest_version(raw))
                 self._highest_versions[database_id, cluster] = highest_version
             self._index_segment(database_id, cluster, page, raw)
@@ -197,7 +218,7 @@ class StoreLoader:
             try:
                 self._sorter.add_segment(index, keys.CLUSTER.pack(database_id, cluster), page, raw)
             except InvalidDocument as error:
-                detail = "record {where} does not fit: {detail}".format_map(error.fields)
+                detail = "record {where} cannot be indexed: {detail}".format_map(error.fields)
                 raise UnfitIndex(self._databases[database_id].name, index.name, detail) from None
 
     def finish(
@@ -207,13 +228,16 @@ class StoreLoader:
         on_progress: Callable[[int], None] = lambda _: None,
         get_owner_pages: Callable[[int, int], Iterable[list[KeyOwner]]] = lambda _database, _index: (),
     ) -> int:
-        """Build the indexes, make everything durable at a log position, and close. Return the number of index entries.
+        """Build the indexes, ingest all tables, make the store durable, and close it. Return the index entry count.
 
-        `on_progress` gets the number of entries so far. `get_owner_pages` returns the owner pages of a database id and
-        an index id.
+        Args:
+            index: the Raft log index at which the new store starts.
+            term: the Raft term at that index.
+            on_progress: receives the number of index entries written so far.
+            get_owner_pages: returns the snapshot's DICTIONARY key owners for a database id and an index id.
 
         Raises:
-            UnfitIndex: the records do not fit an index.
+            UnfitIndex: the records violate a unique index.
         """
         entry_count = 0
 
@@ -222,23 +246,35 @@ class StoreLoader:
             entry_count += count
             on_progress(entry_count)
 
+        # The sorter must be read in key order: by database id, and then by index id.
         for database_id, schema in sorted(self._databases.items()):
             for definition in sorted(schema.definition.indexes, key=lambda definition: definition.id):
                 if definition.maintained:
-                    self._build_index(
-                        schema, definition, get_owner_pages(database_id, definition.id), count_written_entries
-                    )
+                    owner_pages = get_owner_pages(database_id, definition.id)
+                    self._build_index(schema, definition, owner_pages, count_written_entries)
         self._sorter.close()
+
         if self._workers is not None:
             self._workers.wait_until_idle()
         if self._record_tables:
             self._engine.ingest_tables(RECORDS, self._record_tables)
         self._write_page_stamps(index)
         self._engine.flush()
+
+        # The metadata marks the store as complete, so it is written only after all data is durable.
+        self._write_metadata(index, term)
+        self._engine.flush()
+        durable_files.remove_tree(self._table_directory)
+        self._store.close()
+        return entry_count
+
+    def _write_metadata(self, index: int, term: int) -> None:
+        """Write the definitions, counters, accounts, log position and format marker in one atomic batch."""
         batch = self._engine.create_batch()
         self._engine.select_column_family(batch, SCHEMA)
         for database_id, schema in sorted(self._databases.items()):
             batch[keys.DATABASE.pack(database_id)] = encode_database(schema.definition)
+
         self._engine.select_column_family(batch, META)
         self._add_cluster_metadata(batch)
         for database_id, allocation in self._allocations.items():
@@ -246,13 +282,10 @@ class StoreLoader:
         for key, message in self._messages.items():
             batch[key] = message.SerializeToString(deterministic=True)
         batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
-        batch[keys.NEXT_DATABASE] = max(max(self._databases, default=0) + 1, self._next_database).to_bytes(4, "big")
+        highest_database_id = max(self._databases, default=0)
+        batch[keys.NEXT_DATABASE] = max(highest_database_id + 1, self._next_database).to_bytes(4, "big")
         batch[keys.FORMAT] = STORE_FORMAT
         self._store.commit(batch, replace(self._store.state, applied=(index, term)))
-        self._engine.flush()
-        durable_files.remove_tree(self._table_directory)
-        self._store.close()
-        return entry_count
 
     def _add_cluster_metadata(self, batch: Batch) -> None:
         for (database_id, cluster), counter in sorted(self._counters.items()):
@@ -276,6 +309,7 @@ class StoreLoader:
         owner_pages: Iterable[list[KeyOwner]],
         on_written: Callable[[int], None],
     ) -> None:
+        """Ingest the sorted entries of one index, then apply the DICTIONARY key owners recorded in the snapshot."""
         plan = plan_index(schema.id, definition)
         try:
             self._write_index_tables(self._sorter.iter_batches(plan), on_written)
@@ -290,8 +324,11 @@ class StoreLoader:
             on_written(0)
 
     def _write_index_tables(self, parts: Iterator[dict[bytes, bytes]], on_written: Callable[[int], None]) -> None:
+        """Write sorted batches of index entries to table files of bounded size, and ingest them."""
+        parts_per_table = max(1, MAX_TABLE_BYTES // BATCH_BYTES)
+
         def take_table_parts(first: dict[bytes, bytes]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
-            for part in islice(chain([first], parts), max(1, MAX_TABLE_BYTES // BATCH_BYTES)):
+            for part in islice(chain([first], parts), parts_per_table):
                 yield part.items()
                 on_written(len(part))
 

@@ -1,4 +1,4 @@
-"""The state of a store without its records: log position, log time, lease, members, databases, users and audit log."""
+"""The metadata that a store keeps in memory: log position, log time, lease, members, schemas, users and audit state."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from google.protobuf.message import DecodeError
 from msgspec import Struct, field
 from msgspec.structs import replace
 
@@ -28,39 +29,40 @@ STORE_FORMAT = b"\x00\x00\x00\x03"
 
 
 class StoreState(Struct, frozen=True):
-    """One state of the store. It is immutable: a change creates a new one.
+    """The store's metadata at one log position. It is immutable, and so are the messages in it: never modify them.
 
-    Every log entry does that, so this is no dataclass: `replace` would take 10 µs instead of 0.3 µs.
+    Every log entry creates a new state. That is why this is a Struct: `replace` takes 0.3 µs, or 10 µs for a dataclass.
     """
 
     # Index and term of the last log entry that is completely applied.
     applied: tuple[int, int] = (0, 0)
-    # The number of commands of the next entry that are applied too.
+    # How many commands of the following entry have also been applied.
     commands_applied: int = 0
     log_time_ms: int = 0
     lease: ReplicaLease | None = None
-    # None until the cluster has replicated a membership. Until then, the members from the start of the node are used.
+    # None until the cluster has replicated a membership. Until then, the node uses the members that it started with.
     membership: Membership | None = None
     level: ClusterLevel = field(default_factory=lambda: ClusterLevel(level=FIRST_LEVEL))
     databases: Mapping[str, CompiledSchema] = field(default_factory=lambda: MappingProxyType({}))
     # The users by name.
     accounts: Mapping[str, Account] = field(default_factory=lambda: MappingProxyType({}))
-    # Where the audit log begins and ends. Must not be changed.
+    # Where each chain of the audit log begins and ends.
     audit: AuditState = field(default_factory=AuditState)
     next_database: int = 1
-    # The replicas that differ from the majority. Must not be changed.
+    # The replicas that differ from the majority.
     diverged: DivergedNodes = field(default_factory=DivergedNodes)
-    # None: the change log is off.
+    # None if the change log is disabled.
     change_log: ChangeLogState | None = None
-    # The role of the cluster. States share this message, so replace it instead of changing it.
+    # The cluster's role and, for a standby, its archive cursor.
     replication: Replication = field(default_factory=lambda: Replication(role=CLUSTER_ROLE_PRIMARY))
 
     @property
     def position(self) -> ChangePosition:
-        """The last command that is applied. A large entry may be applied in part."""
+        """The position of the last applied command, which may be in the middle of a large entry."""
+        applied_index, _ = self.applied
         if self.commands_applied:
-            return ChangePosition(self.applied[0] + 1, self.commands_applied - 1)
-        return ChangePosition(self.applied[0])
+            return ChangePosition(applied_index + 1, self.commands_applied - 1)
+        return ChangePosition(applied_index)
 
     def list_index_builds(self) -> list[tuple[CompiledSchema, IndexDefinition]]:
         """Return the indexes that the leader must build now, in the order in which they are built."""
@@ -84,7 +86,7 @@ def load_state(engine: Engine) -> StoreState:
         NodeBelowLevel: a newer version wrote the store.
         DamagedStore: the store has an unknown format, or a value is invalid.
     """
-    # The workers of backups do without the schema, whose modules take as long to import as all that they need.
+    # Imported lazily, because backup workers do not need the schema modules, which would double their import time.
     from quiesce_core.schema.compiled_schema import CompiledSchema
 
     state, databases = read_state_and_definitions(engine)
@@ -94,22 +96,32 @@ def load_state(engine: Engine) -> StoreState:
 
 
 def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Database]]:
-    """Read the state of a store without its databases, and their definitions. Raises the errors of `load_state`."""
+    """Read a store's metadata without compiling its schemas. Return the state and the raw database definitions.
+
+    The state's `databases` is left empty. An empty store yields the initial state. Raises the errors of `load_state`.
+    """
     stored_format = engine.get(META, keys.FORMAT)
     if stored_format is None:
-        if any(True for family in (RECORDS, META) for _ in engine.scan(family, b"", get_prefix_end(b""))):
-            raise DamagedStore(path=engine.directory, detail="a restore into it was not finished")
+        for family in (RECORDS, META):
+            if next(engine.scan(family, b"", get_prefix_end(b"")), None) is not None:
+                raise DamagedStore(path=engine.directory, detail="it contains an unfinished restore")
         return StoreState(), []
+
     encoded_level = engine.get(META, keys.LEVEL)
-    level = ClusterLevel.FromString(encoded_level) if encoded_level else StoreState().level
-    # This comes first: in a newer store, everything else may have another format.
+    try:
+        level = ClusterLevel.FromString(encoded_level) if encoded_level else StoreState().level
+    except DecodeError as error:
+        raise DamagedStore(path=engine.directory, detail=str(error)) from error
+    # Check the level first, because everything else may have a different format in a newer store.
     check_level_supported(level)
     if stored_format != STORE_FORMAT:
         raise DamagedStore(
-            path=engine.directory, detail=f"its format {stored_format.hex()} is not known to this version"
+            path=engine.directory, detail=f"its format {stored_format.hex()} is not supported by this version"
         )
+
     try:
-        index, term, commands_applied = keys.APPLIED_VALUE.unpack(engine.get(META, keys.APPLIED) or bytes(20))
+        applied = engine.get(META, keys.APPLIED) or bytes(keys.APPLIED_VALUE.size)
+        index, term, commands_applied = keys.APPLIED_VALUE.unpack(applied)
         lease = engine.get(META, keys.LEASE)
         membership = engine.get(META, keys.MEMBERSHIP)
         change_log = engine.get(META, keys.CHANGE_LOG)
@@ -133,11 +145,11 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
             change_log=ChangeLogState.decode(change_log) if change_log else None,
             replication=Replication.FromString(replication) if replication else StoreState().replication,
         )
-    except ValueError as error:
+    except (ValueError, DecodeError) as error:
         raise DamagedStore(path=engine.directory, detail=str(error)) from error
     return state, databases
 
 
 def encode_database(message: Database) -> bytes:
-    """Return the value of a database in the schema column family. It has the same bytes on every replica."""
+    """Encode a database definition for the schema column family. The bytes are identical on every replica."""
     return message.SerializeToString(deterministic=True)

@@ -1,7 +1,7 @@
-"""The tasks that a restore runs in parallel: writing table files, and reading them back.
+"""The tasks that a restore runs in parallel: writing table files, and reading the records back for verification.
 
-The restoring process is a worker, too. It gives a task to the pool if the pool has capacity, and otherwise runs the
-task itself.
+The restoring process also acts as a worker. It submits a task to the process pool if the pool has capacity, and
+otherwise runs the task itself.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ from quiesce_node.store.checkpoint_reader import CheckpointReader
 from quiesce_node.store.engine import write_table
 
 _TASK_PAGES = 16
-# Page and length of a segment in a temporary file.
+# Precedes each segment in a spool file: its page number and its length.
 _SPOOL_HEADER = struct.Struct(">QI")
 
-# The number of a page, and one of its segments. Format: docs/formats/snapshot.md.
+# A page number and one encoded segment of that page. See docs/formats/snapshot.md.
 PageSegment = tuple[int, bytes]
-# The fields of a `SegmentRow` up to its length.
+# The leading fields of a `SegmentRow`: database, cluster, page, segment, digest, records and raw_length.
 _SegmentDigest = tuple[int, int, int, int, bytes, int, int]
-# A task is a function of this module with its arguments. Only the tasks that read have results.
+# A function from this module with its arguments bound. Only the tasks that read return a result.
 _RestoreTask = Callable[[], list[_SegmentDigest] | None]
 RestoreWorkers = ProcessPool[_RestoreTask, _SegmentDigest]
 
 
 @contextlib.contextmanager
 def start_restore_workers(count: int, on_wait: Callable[[], None]) -> Iterator[RestoreWorkers]:
-    """Provide `count` workers, of which the caller is one. `on_wait` is as in `ProcessPool`.
+    """Start a pool of `count - 1` processes, because the caller is a worker too. For `on_wait`, see `ProcessPool`.
 
     Raises:
-        RestoreWorkerFailed: a process has ended, or does not answer.
+        RestoreWorkerFailed: a worker process exited or stopped responding.
     """
     # A fork is not safe here, because the threads of gRPC and RocksDB may be running.
     with contextlib.closing(ProcessPool(_run_task, count - 1, "spawn", on_wait=on_wait)) as workers:
@@ -56,9 +56,9 @@ def digest_record_pages(
     workers: RestoreWorkers,
     on_progress: Callable[[int], None],
 ) -> list[SegmentRow]:
-    """Let all workers read the pages with records. Return the rows of their segments, in any order.
+    """Read back and hash all record pages of a restored store in parallel, for comparison with the snapshot.
 
-    `on_progress` gets the number of records so far.
+    Returns one row per segment, in no particular order. `on_progress` receives the number of records read so far.
 
     Raises:
         DamagedStore, DiskFailed, PoolProcessFailed: the store cannot be read.
@@ -69,7 +69,7 @@ def digest_record_pages(
 
     def add_rows(digests: Iterable[_SegmentDigest]) -> None:
         nonlocal record_count
-        new_rows = [SegmentRow(*digest, 0, 0, 0, 0) for digest in digests]
+        new_rows = [SegmentRow(*digest, pack=0, offset=0, stored_length=0, stamp=0) for digest in digests]
         rows.extend(new_rows)
         record_count += sum(row.records for row in new_rows)
         on_progress(record_count)
@@ -82,7 +82,7 @@ def digest_record_pages(
                 pending.append(workers.submit(task))
             else:
                 add_rows(_digest_pages(reader, number, database.id, pages))
-            # A task this old has almost always finished, so reading its results rarely waits.
+            # By now the oldest task has almost certainly finished, so collecting its results rarely blocks.
             if len(pending) > 2 * workers.capacity:
                 add_rows(pending.popleft())
     for digests in pending:
@@ -98,12 +98,12 @@ def _run_task(task: _RestoreTask) -> list[_SegmentDigest]:
 
 
 def write_record_table(path: Path, key_prefix: bytes, segments: Iterable[PageSegment]) -> None:
-    """Write the records of well-formed segments to a table file. Each key is `key_prefix` and the position."""
+    """Write the records of well-formed segments to a table file. Each key is `key_prefix` followed by the position."""
     write_table(path, (segment_rows(key_prefix, page, raw) for page, raw in segments))
 
 
 def spool_segments(path: Path, segments: Iterable[PageSegment]) -> None:
-    """Write segments to a temporary file for `write_spooled_table`. A socket would hold too few of them."""
+    """Write segments to a temporary file for `write_spooled_table`, because a socket buffer would be too small."""
     with path.open("wb") as file:
         for page, raw in segments:
             file.write(_SPOOL_HEADER.pack(page, len(raw)))
@@ -140,7 +140,7 @@ def _digest_pages(
 def _digest_stored_pages(
     directory: Path, database_number: int, database_id: int, pages: Iterable[tuple[int, int, int]]
 ) -> list[_SegmentDigest]:
-    """Call `_digest_pages` for a closed store. It stays open in this process."""
+    """Run `_digest_pages` in a worker process, which opens the finished store once and keeps it open."""
     return _digest_pages(_open_reader(directory), database_number, database_id, pages)
 
 

@@ -1,9 +1,12 @@
-"""The store of a node: selects the RocksDB directory in use, and shares a pinned state among the readers.
+"""A node's store: manages the active RocksDB directory, and gives readers consistent views of it.
 
-`<directory>/CURRENT` names the directory in use. A checkpoint from the leader is opened beside it and takes effect when
-CURRENT is replaced. So a crash leaves either the old or the new state. Open views continue to read the old state.
+After each commit, the writer publishes the new state, and a view pins the state that was published when it was opened.
 
-All file system operations go through `StoreFileSystem`. The simulation replaces it with a file system that loses power.
+Each RocksDB directory is called a generation, and the file `<directory>/CURRENT` points to the active generation. A
+checkpoint from the leader is opened as a new generation, and takes effect when CURRENT is atomically replaced, so a
+crash leaves either the old or the new state. Open views continue to read the old generation.
+
+All file system operations go through `StoreFileSystem`, which the simulation replaces to inject power failures.
 """
 
 from __future__ import annotations
@@ -41,8 +44,8 @@ class Store:
     Only the applier's thread writes. Any number of threads may read through views.
 
     Raises:
-        DirectoryInUse: another process has it open.
-        DamagedStore: the directory has no valid store.
+        DirectoryInUse: another process has the store open.
+        DamagedStore: the directory does not contain a valid store.
         DiskFailed: a disk operation failed.
     """
 
@@ -50,14 +53,14 @@ class Store:
         self.directory = directory
         self._files = files = files or StoreFileSystem()
         self._lock = threading.Lock()
-        # Held while the state changes. A reader takes it only if a write came between the creation of its iterators.
+        # Held during a commit. `open_view` takes it only if a write raced with the creation of its iterators.
         self._write_lock = threading.Lock()
         name = _read_or_create_current_file(directory, files)
         # If the previous process was killed, CURRENT may be only in the page cache.
         files.sync_directory(directory)
         generation = _Generation(files.open_engine(directory / name))
         with close_on_error(generation.engine.close):
-            # RocksDB syncs its files and their names, but not the name of their directory.
+            # RocksDB syncs its own directory, but not that directory's entry in its parent.
             files.sync_directory(directory)
             files.sync_directory(directory.parent)
             self.state = load_state(generation.engine)
@@ -80,6 +83,7 @@ class Store:
         if iterators is None:
             iterators = self._open_iterators(published)
         if iterators is None:
+            # A write intervened, so the iterators would not match the pinned state. Retry with writes locked out.
             self._unpin_state(published)
             with self._write_lock:
                 published, iterators = self._pin_published_state()
@@ -108,16 +112,16 @@ class Store:
             yield ChangeLogView(cursor, engine.directory, state.change_log, state.position, state.databases)
 
     def close_spare_iterators(self) -> None:
-        """Close the iterators that no view uses. They keep the tables that existed when they were opened."""
+        """Close the cached iterators that no view is using, because they keep obsolete table files alive."""
         spare_iterators = self._published.spare_iterators
         with self._lock:
             unused_iterators = spare_iterators.copy()
             spare_iterators.clear()
-        # Outside the lock, because the last iterator deletes files.
+        # Release them outside the lock, because closing the last iterator deletes files.
         unused_iterators.clear()
 
     def commit(self, batch: Batch, state: StoreState) -> None:
-        """Write a batch that leads to `state`, and publish the state to readers."""
+        """Write a batch, and publish `state`, the metadata that results from it, to readers."""
         generation = self._published.generation
         with self._write_lock:
             generation.engine.write(batch)
@@ -125,12 +129,12 @@ class Store:
             self._publish_state(generation, state)
 
     def create_checkpoint(self, directory: Path, *, durable: bool = True) -> None:
-        """Copy the store to `directory` with hard links. `directory` must not exist. No commit may run meanwhile.
+        """Copy the store to `directory`, which must not exist, with hard links. No commit may run during this call.
 
         Without `durable`, this takes only a few milliseconds, but a power failure may destroy the copy.
 
         Raises:
-            DiskFailed: a disk operation failed, or the disk is full. `directory` does not exist then.
+            DiskFailed: a disk operation failed, or the disk is full. In that case, `directory` is not created.
         """
         temporary_path = directory.with_name(f".{directory.name}.part")
         self._files.remove_tree(temporary_path)
@@ -144,12 +148,12 @@ class Store:
             self._files.sync_directory(directory.parent)
 
     def replace_with_checkpoint(self, directory: Path) -> None:
-        """Replace the state with a checkpoint. `directory` is moved into the store.
+        """Atomically replace the store's contents with the checkpoint in `directory`, which is moved into the store.
 
-        The old state is removed when its last view is closed.
+        The switch happens when the CURRENT file is rewritten. The old files are removed once their last view is closed.
 
         Raises:
-            DamagedStore: it is not a valid checkpoint. The old state stays.
+            DamagedStore: the checkpoint is invalid. The old state is kept.
         """
         files = self._files
         old_generation = self._published.generation
@@ -166,7 +170,7 @@ class Store:
             self._retire_generation(old_generation, remove=True)
 
     def close(self, *, sync: bool = True) -> None:
-        """Make everything durable, unless `sync` is False, and close the store, even if that fails.
+        """Sync the store, unless `sync` is False, and close it. The store is closed even if the sync fails.
 
         Open views can still be read.
         """
@@ -182,19 +186,21 @@ class Store:
                 self._retire_generation(generation, remove=False)
 
     def _publish_state(self, generation: _Generation, state: StoreState) -> None:
-        # The only writer calls this between two writes, so all column families show the same state.
+        # The snapshots are consistent across column families, because the single writer calls this between writes.
         engine = generation.engine
         published = _PublishedState(generation, state, engine.create_snapshots(), engine.get_sequence_number())
         with self._lock:
             self._published = published
 
     def _pin_published_state(self) -> tuple[_PublishedState, dict[str, RdictIter] | None]:
+        """Register a new view. Return the published state, and cached iterators over it if any are available."""
         with self._lock:
             published = self._published
             if published.generation.retired:
                 raise reasons.store_closed()
             published.generation.views += 1
-            return published, published.spare_iterators.pop() if published.spare_iterators else None
+            iterators = published.spare_iterators.pop() if published.spare_iterators else None
+            return published, iterators
 
     def _open_iterators(self, published: _PublishedState) -> dict[str, RdictIter] | None:
         """Return iterators over a published state, or None if there was a write after it."""
@@ -203,11 +209,11 @@ class Store:
             iterators = engine.open_scan_iterators()
             return iterators if engine.get_sequence_number() == published.sequence else None
         except (KeyError, AttributeError):
-            # The engine was closed at the same moment.
+            # The engine was closed concurrently.
             return None
 
     def _unpin_state(self, published: _PublishedState, iterators: dict[str, RdictIter] | None = None) -> None:
-        """Count a view as closed. If it was the last one of a replaced directory, remove the directory."""
+        """Unregister a view, and cache its iterators. Remove a replaced generation when its last view closes."""
         generation = published.generation
         with self._lock:
             generation.views -= 1
@@ -249,7 +255,7 @@ class _PublishedState:
     snapshots: Mapping[str, Snapshot] = field(default_factory=dict)
     # RocksDB's sequence number of the last change in this state.
     sequence: int = 0
-    # Iterators over exactly this state that no view uses at the moment.
+    # Idle iterators over exactly this state, which new views can reuse.
     spare_iterators: list[dict[str, RdictIter]] = field(default_factory=list)
 
 
@@ -303,7 +309,7 @@ class StoreFileSystem:
         return path.read_text()
 
     def write_durably(self, path: Path, content: bytes) -> None:
-        """Replace a small file atomically. After a crash it has either the old or the new content."""
+        """Replace a small file atomically. After a crash, it contains either the old or the new content."""
         durable_files.write_durably(path, content)
 
     def move(self, source: Path, target: Path) -> None:
@@ -320,7 +326,7 @@ class StoreFileSystem:
             raise reasons.build_disk_error("moving", source, error) from error
 
     def sync_directory(self, directory: Path) -> None:
-        """Make the names in a directory durable."""
+        """Make a directory's entries durable."""
         durable_files.sync_directory(directory)
 
     def sync_tree(self, directory: Path) -> None:
@@ -333,18 +339,19 @@ class StoreFileSystem:
 
 
 def replace_damaged_store(directory: Path, checkpoint: Path, aside: Path, files: StoreFileSystem) -> int:
-    """Replace a store that must not be opened with a checkpoint, and move its files to `aside`.
+    """Replace a damaged store with a checkpoint, without opening the damaged store. Its files are moved to `aside`.
 
-    Returns the log index of the new store. The replacement is not atomic, so the caller must repeat it after a crash.
+    Returns the log index of the new store. The replacement is not atomic, so the caller must retry it after a crash.
 
     Raises:
         DamagedStore, NodeBelowLevel: the checkpoint cannot be used. Nothing has changed.
         DiskFailed: a disk operation failed.
     """
     with closing(files.open_engine(checkpoint, strict_wal=True)) as engine:
-        index = load_state(engine).applied[0]
+        index, _ = load_state(engine).applied
     if not index:
         raise DamagedStore(path=checkpoint, detail="it does not contain a store")
+
     files.make_directory(directory)
     files.make_directory(aside)
     files.sync_directory(directory.parent)
@@ -352,6 +359,7 @@ def replace_damaged_store(directory: Path, checkpoint: Path, aside: Path, files:
         files.remove_tree(aside / old_directory.name)
         files.move(old_directory, aside / old_directory.name)
     files.sync_directory(aside)
+
     # The name must be new, because this process may still have the old store open, even if its directory was deleted.
     new_directory = directory / f"store-{index}"
     _move_checkpoint(checkpoint, new_directory, files)
@@ -360,7 +368,7 @@ def replace_damaged_store(directory: Path, checkpoint: Path, aside: Path, files:
 
 
 def _move_checkpoint(checkpoint: Path, target: Path, files: StoreFileSystem) -> None:
-    """Move a checkpoint into the directory of the store, durably."""
+    """Durably move a checkpoint into the store directory."""
     files.remove_tree(target)
     if not files.exists(checkpoint / "CURRENT"):
         raise DamagedStore(path=checkpoint, detail="it does not contain a store")
@@ -371,15 +379,15 @@ def _move_checkpoint(checkpoint: Path, target: Path, files: StoreFileSystem) -> 
 
 
 def encode_current_file(name: str) -> bytes:
-    """Return the file content that names the directory `name`."""
+    """Return the contents of a CURRENT file that points to the directory `name`."""
     return f"{name} {zlib.crc32(name.encode()):08x}\n".encode()
 
 
 def find_current_directory(directory: Path, files: StoreFileSystem | None = None) -> Path | None:
-    """Return the RocksDB directory that CURRENT names, or None if there is no store yet. Changes nothing.
+    """Return the RocksDB directory that the store's CURRENT file points to, or None if there is no store yet.
 
     Raises:
-        DamagedStore: CURRENT is missing or damaged, or names a directory that does not exist.
+        DamagedStore: CURRENT is missing or damaged, or points to a directory that does not exist.
     """
     files = files or StoreFileSystem()
     current = directory / CURRENT_FILE
@@ -392,18 +400,20 @@ def find_current_directory(directory: Path, files: StoreFileSystem | None = None
         name = _parse_current_file(files.read_text(current))
     except ValueError as error:
         raise DamagedStore(path=current, detail=str(error)) from error
-    # CURRENT names the first directory before that is created.
-    if name not in existing_names and (existing_names or name != FIRST_GENERATION):
+    # A new store writes CURRENT before it creates its first directory.
+    is_new_store = name == FIRST_GENERATION and not existing_names
+    if name not in existing_names and not is_new_store:
         raise DamagedStore(path=directory, detail=f"{name} is missing")
     return directory / name
 
 
 def _parse_current_file(text: str) -> str:
     if not (match := _CURRENT_CONTENT.fullmatch(text)):
-        raise ValueError(f"it names `{text}`")
-    if zlib.crc32(match[1].encode()) != int(match[2], 16):
-        raise ValueError(f"its checksum does not fit `{match[1]}`")
-    return match[1]
+        raise ValueError(f"it contains `{text}` instead of a directory name and checksum")
+    name = match[1]
+    if zlib.crc32(name.encode()) != int(match[2], 16):
+        raise ValueError(f"its checksum does not match `{name}`")
+    return name
 
 
 def _read_or_create_current_file(directory: Path, files: StoreFileSystem) -> str:
@@ -416,7 +426,7 @@ def _read_or_create_current_file(directory: Path, files: StoreFileSystem) -> str
 
 
 def _remove_stale_directories(directory: Path, current_name: str, files: StoreFileSystem) -> None:
-    """Remove the directories that an interrupted `replace_with_checkpoint` left."""
+    """Remove any directories left behind by an interrupted `replace_with_checkpoint`."""
     for entry in files.list_directories(directory):
         if entry.name != current_name:
             files.remove_tree(entry)

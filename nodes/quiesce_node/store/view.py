@@ -1,6 +1,6 @@
-"""Reads one pinned state of the store.
+"""Serves client reads from a view, which is a consistent state of the store that later writes do not affect.
 
-Scans and reads by id pack records directly into the wire format, without a Python object for each.
+Scans and reads by id encode records directly in the protobuf wire format, without creating a Python object per record.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rocksdict import RdictIter, Snapshot
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError, ReadTooLarge, UnknownDatabase
 from quiesce.indexing import IndexPlan, plan_index
-from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
+from quiesce.limits import INDEX_PAGE_ENTRIES, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
@@ -47,11 +47,12 @@ from quiesce_node.store.engine import (
 )
 from quiesce_node.store.metadata import StoreState
 
-# The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
+# The limits for one step of a scan. A step blocks other threads, so it covers only a few table blocks.
 STEP_RECORDS = 250
 STEP_BYTES = 64 << 10
-# In a message, a record takes at most this much more than its value, and a match this much without its records.
+# The maximum encoding overhead of a record in a response, in addition to its stored value.
 _RECORD_BYTES = 32
+# The maximum encoded size of a `LookupMatch`, excluding its records.
 _MATCH_BYTES = 24
 LOOKUP_LIMIT = 1000
 _RANGE_PAGE_BYTES = 1 << 20
@@ -62,9 +63,9 @@ Item = TypeVar("Item")
 class StoreView:
     """A consistent view of the store: records, indexes, schema and lease at the same log position.
 
-    Every method may raise UnknownDatabase, DatabaseImporting if the records of the database are still being imported,
-    and DamagedStore if a checksum does not match. A view can run one scan of records and one scan of an index at the
-    same time, in any thread.
+    Any method may raise UnknownDatabase, DatabaseImporting if the database is still being imported, or DamagedStore if
+    a checksum does not match. A view can be used from any thread, but supports only one record scan and one index scan
+    at a time.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class StoreView:
         self._directory = directory
         self._release: Callable[[dict[str, RdictIter] | None], None] | None = release
         self._thread_deadline_s = math.inf
-        # The thread cannot reach its deadline before this time of the monotonic clock.
+        # The earliest monotonic time at which the thread could reach its CPU time deadline.
         self._earliest_deadline_s = math.inf
         self._is_cancelled = False
 
@@ -93,7 +94,7 @@ class StoreView:
         self.close()
 
     def close(self) -> None:
-        """Release the state. A running scan ends with an error."""
+        """Release the pinned state. Any scan that is still running fails with StoreClosed."""
         # Drop all references to the store, because the view object itself may live longer.
         release = self._release
         self._release = None
@@ -101,33 +102,33 @@ class StoreView:
         iterators = self._iterators
         self._iterators = {}
         if release is not None:
-            # Iterators that a running scan uses cannot be used by another view.
+            # The iterators can be reused by another view only if no running scan still holds one of them.
             release(iterators if len(iterators) == self._iterator_count else None)
 
     def share(self, on_closed: Callable[[], None]) -> StoreView:
-        """Return a view of the same state for another reader. Close it before this view: that only calls `on_closed`.
+        """Return a second view of the same state, for another reader. It must be closed before this view.
 
-        The limit of one scan applies to both views together.
+        Closing it calls `on_closed`, but does not release the state. Both views share the limit on concurrent scans.
         """
         if self._snapshots is None:
             raise reasons.store_closed()
         return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
 
     def limit_time(self, seconds: float) -> None:
-        """Let `get`, `lookup` and `read_ranges` end after the current thread has used this much more processor time.
+        """Make `get`, `lookup` and `read_ranges` stop once the current thread has used another `seconds` of CPU time.
 
-        No count could replace the clock: RocksDB does not tell how many tombstones or large neighbours it has read.
+        A row limit would not work, because RocksDB does not report how many tombstones or large adjacent rows it read.
         """
         self._earliest_deadline_s = time.monotonic() + seconds
         self._thread_deadline_s = time.thread_time() + seconds
 
     def cancel(self) -> None:
-        """End the time of a read now, from any thread."""
+        """Stop the current read as if it had reached its time limit. Any thread may call this."""
         self._is_cancelled = True
 
     def is_out_of_time(self) -> bool:
-        """Return whether the read of the current thread must end."""
-        # The processor time needs a system call, which costs as much as the read of a record.
+        """Return whether the current thread's read was cancelled, or has reached its CPU time limit."""
+        # Check the monotonic clock first. Reading the CPU time is a system call that costs as much as reading a record.
         return self._is_cancelled or (
             time.monotonic() >= self._earliest_deadline_s and time.thread_time() >= self._thread_deadline_s
         )
@@ -135,7 +136,7 @@ class StoreView:
     def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
             if self.is_out_of_time():
-                raise reasons.read_too_costly(count=len(items), seconds=READ_PROCESSOR_S)
+                raise reasons.read_too_costly(count=len(items), seconds=READ_CPU_S)
             yield item
 
     @property
@@ -145,16 +146,16 @@ class StoreView:
 
     @property
     def index(self) -> int:
-        """The log index to report to readers. No later entry is visible, not even in part.
+        """The log index to report to readers. No part of any later entry is visible.
 
-        A large entry is written to the store in several parts, and a crash may leave only some of them. A partly
-        visible entry counts here: a client that has seen a part must not get an older state from another node.
+        A large entry is flushed in several parts, and a crash may leave only some of them. A partly visible entry is
+        included in this index, so that a client that saw part of it never gets an older state from another node.
         """
         return self._state.applied[0] + bool(self._state.commands_applied)
 
     @property
     def watch_position(self) -> ChangePosition | None:
-        """The last command that is visible, after which a watch continues. None: the change log is off."""
+        """The position from which a watch continues this view, or None if the change log is disabled."""
         return None if self._state.change_log is None else self._state.position
 
     def get_log_time_ms(self) -> int:
@@ -166,18 +167,20 @@ class StoreView:
         return self._state.lease
 
     def scan_meta(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of a range of the column family META."""
+        """Yield the keys and values in a range of the META column family."""
         return self._scan_range(META, begin, end)
 
     def read_audit_entries(self, chain: int, before: int, limit: int) -> tuple[list[AuditEntry], AuditChainState]:
-        """Return the newest entries of a chain of the audit log, and where the chain begins and ends.
+        """Return the newest `limit` entries of an audit log chain, together with the chain's state.
 
         Unless `before` is 0, only entries with lower numbers are returned.
         """
         state = AuditChainState()
         if chain in self._state.audit.chains:
             state.CopyFrom(self._state.audit.chains[chain])
-        end = min(before or state.last_number + 1, state.last_number + 1)
+        end = state.last_number + 1
+        if before:
+            end = min(before, end)
         begin = max(end - limit, state.deleted_through + 1)
         if begin >= end:
             return [], state
@@ -187,7 +190,7 @@ class StoreView:
     # --- databases
 
     def list_databases(self) -> list[Database]:
-        """Return all databases in the order of their names, with their counters.
+        """Return all databases with their counters, sorted by name.
 
         Includes `system` and unfinished imports.
         """
@@ -198,14 +201,14 @@ class StoreView:
         return self._build_database_with_counters(self.get_schema(name))
 
     def get_schema(self, name: str) -> CompiledSchema:
-        """Return the decoded schema of a database. It must not be changed."""
+        """Return a database's compiled schema. Do not modify it."""
         schema = self._state.databases.get(name)
         if schema is None:
             raise UnknownDatabase(database=name)
         return schema
 
     def list_class_clusters(self, database: str, class_name: str) -> list[int]:
-        """Return the record clusters of a class and its sub-classes, in ascending order.
+        """Return the record clusters of a class and its subclasses, in ascending order.
 
         Raises:
             UnknownClass: there is no class with that name.
@@ -216,11 +219,11 @@ class StoreView:
     # --- records
 
     def get(self, database: str, ids: Sequence[RecordId], max_bytes: int | None = None) -> GetResponse:
-        """Return the records that exist, in the order of `ids`, and the ids without a record.
+        """Read records by id. The response lists the records found, in the order of `ids`, and the missing ids.
 
         Raises:
-            ReadTooLarge: the records exceed `max_bytes`. The default is the limit of one message.
-            ReadTooCostly: the time has ended.
+            ReadTooLarge: the records exceed `max_bytes`, which defaults to the response size limit.
+            ReadTooCostly: the CPU time limit was reached.
         """
         schema = self._get_readable_schema(database)
         snapshot = self._get_family_snapshot(RECORDS)
@@ -248,7 +251,7 @@ class StoreView:
     def scan_packed(
         self, database: str, cluster: int, after: int | None = None, limit: int | None = None
     ) -> Iterator[PackedRecords]:
-        """Yield the records of a record cluster in the order of their positions, packed in steps of bounded size.
+        """Yield the records of a record cluster in position order, encoded in chunks of bounded size.
 
         The scan starts after the position `after`, and yields at most `limit` records.
 
@@ -275,49 +278,53 @@ class StoreView:
         limit: int,
         max_bytes: int | None = None,
     ) -> list[LookupMatch]:
-        """Return the records for each key. A key is a JSON array with one value per field.
+        """Look up keys in an index, and return one match per key with the records found.
 
-        A key gets at most `limit` records (0: 1,000), and all keys together get `max_bytes`, or one larger record. A
-        shortened match is marked as truncated. The end of the time has the same effect as `max_bytes`.
+        Each key is a JSON array with one value per indexed field. A match is truncated, and marked as such, after
+        `limit` records (1,000 if `limit` is 0), or once the whole response reaches `max_bytes` or the CPU time limit.
+        The first record of the response is always included, even if it exceeds `max_bytes`.
 
         Raises:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
-            InvalidRequest: a key is not such an array, or its values do not fit the index.
-            ReadTooCostly: the time has ended before the first record.
+            InvalidRequest: a key is not such an array, or its values do not match the index's key types.
+            ReadTooCostly: the CPU time limit was reached before the first record was read.
         """
         schema = self._get_readable_schema(database)
         plan = plan_index(schema.id, schema.get_queryable_index(index_name))
         limit = limit or LOOKUP_LIMIT
         remaining_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
-        matches: list[LookupMatch] = []
-        empty = True
         index_keys = [index_entries.parse_lookup_key(plan, key_json) for key_json in self._iterate_in_time(keys_json)]
-        # A repeated key needs no more record ids than at its first place, and must not step over tombstones again.
+
+        # Cache the record ids of each key, so that a repeated key does not scan the same tombstones again. A truncated
+        # list is sufficient, because a repeat never returns more records than the first occurrence.
         known_rids: dict[bytes, list[tuple[int, int]]] = {key: [] for key in self._find_absent_keys(plan, index_keys)}
+        matches: list[LookupMatch] = []
+        has_records = False
         for key in index_keys:
             match = LookupMatch()
             remaining_bytes -= _MATCH_BYTES
-            earlier_rids = known_rids.get(key)
+            cached_rids = known_rids.get(key)
             known_rids[key] = []
+            # Do not assign the generator to a variable: `break` must close it, so that the next key can scan the index.
             for count, rid in enumerate(
-                self._read_stored_rids(plan.unique, key) if earlier_rids is None else earlier_rids
+                self._read_stored_rids(plan.unique, key) if cached_rids is None else cached_rids
             ):
                 known_rids[key].append(rid)
-                if count == limit or (not empty and (remaining_bytes <= 0 or self.is_out_of_time())):
+                if count == limit or (has_records and (remaining_bytes <= 0 or self.is_out_of_time())):
                     match.truncated = True
                     break
                 value = self._read_indexed_record(schema, plan, rid)
                 remaining_bytes -= len(value) + _RECORD_BYTES
-                if remaining_bytes < 0 and not empty:
+                if has_records and remaining_bytes < 0:
                     match.truncated = True
                     break
                 match.records.append(_decode_record(*rid, value))
-                empty = False
+                has_records = True
             matches.append(match)
         return matches
 
     def _find_absent_keys(self, index: IndexPlan, index_keys: list[bytes]) -> set[bytes]:
-        """Return keys without entries, in one pass. A seek for each of them could step over the same tombstones."""
+        """Find the keys with no entries in a single pass, because separate seeks could rescan the same tombstones."""
         if index.unique or len(index_keys) == 1:
             return set()
         sought_keys = set(index_keys)
@@ -328,7 +335,10 @@ class StoreView:
         return sought_keys - {entry[: -keys.ENTRY_RID.size] for entry, _ in first_entries}
 
     def read_ranges(self, request: ReadRangesRequest, max_bytes: int) -> ReadRangesResponse:
-        """Return one page of the entries in some ranges of an index.
+        """Return one page of the index entries in the requested key ranges, with their records unless `entries_only`.
+
+        A page ends at the entry, size or CPU time limit, but always advances by at least one entry. If more entries
+        remain, `continue_after` is the key at which the next request resumes. Hidden record clusters are skipped.
 
         Raises:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
@@ -338,22 +348,30 @@ class StoreView:
         plan = plan_index(schema.id, schema.get_queryable_index(request.index_name))
         response = ReadRangesResponse(index=self.index)
         limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
+        page_bytes = min(max_bytes, _RANGE_PAGE_BYTES)
         has_records = not request.entries_only
         rid_bytes = keys.ENTRY_RID.size
         size = _MATCH_BYTES
         last_key = b""
+
         with closing(self._scan_index_ranges(plan, request)) as rows:
             for count, (key, entry_value) in enumerate(rows):
-                cluster, position = rid = keys.ENTRY_RID.unpack(entry_value if plan.unique else key[-rid_bytes:])
+                # A unique index stores the record id as the value. Other indexes append it to the key.
+                rid = keys.ENTRY_RID.unpack(entry_value if plan.unique else key[-rid_bytes:])
+                cluster, position = rid
+                # One entry beyond the limit is scanned, only to find out whether there is another page.
                 is_visible = count < limit and not schema.is_cluster_importing(cluster)
                 value = self._read_indexed_record(schema, plan, rid) if has_records and is_visible else b""
-                # The key may be in `continue_after` too.
+
+                # Count the key twice, because it may also be returned as `continue_after`.
                 size += 2 * len(key) + len(value) + 2 * _RECORD_BYTES
-                if count == limit or (count and (size > min(max_bytes, _RANGE_PAGE_BYTES) or self.is_out_of_time())):
+                is_page_full = count == limit or (count > 0 and (size > page_bytes or self.is_out_of_time()))
+                if is_page_full:
                     response.continue_after = last_key
                     break
                 if size > max_bytes:
                     raise ReadTooLarge(records=1, limit=max_bytes)
+
                 last_key = key
                 if is_visible:
                     entry = response.entries.add(key=key if plan.unique else key[:-rid_bytes])
@@ -364,7 +382,7 @@ class StoreView:
         return response
 
     def _scan_index_ranges(self, index: IndexPlan, request: ReadRangesRequest) -> Generator[tuple[bytes, bytes]]:
-        """Yield the entries that a request has not seen yet. Their keys lack the prefix of the index."""
+        """Yield the entries in the request's ranges that follow `request.after`, with the index prefix stripped."""
         ranges = []
         for key_range in reversed(request.ranges) if request.descending else request.ranges:
             begin = index.prefix + key_range.begin
@@ -386,7 +404,8 @@ class StoreView:
         key = keys.RECORD.pack(schema.id, *rid)
         value = get_from_snapshot(self._get_family_snapshot(RECORDS), key, self._directory)
         if value is None:
-            raise DamagedStore(path=self._directory, detail=f"index `{index.name}` names {keys.format_rid(*rid)}")
+            detail = f"index `{index.name}` refers to record {keys.format_rid(*rid)}, which does not exist"
+            raise DamagedStore(path=self._directory, detail=detail)
         return value
 
     def _read_stored_rids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
@@ -446,7 +465,7 @@ class StoreView:
                 build = next(definition for definition in message.indexes if definition.id == index.id).build
                 build.records, build.entries = keys.unpack_value(keys.BUILD_VALUE, progress)
         for key, value in self._scan_range(META, begin, end):
-            # The counters of a dropped record cluster stay, so that its positions are never used again.
+            # Dropped record clusters keep their counters, so that their positions are never reused.
             cluster = by_id.get(keys.parse_counters_key(key)[1])
             if cluster is not None:
                 cluster.next_position, cluster.records = keys.COUNTERS_VALUE.unpack(value)
@@ -461,15 +480,15 @@ class StoreView:
         return self._scan_with_iterator(family, lambda rows: scan_range(Cursor(rows), begin, end, self._directory))
 
     def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Generator[Step]:
-        """Call `scan_rows` with the iterator of a column family, and yield its results.
+        """Lend the view's iterator for a column family to `scan_rows`, and yield its results.
 
-        Only one scan at a time may use it.
+        A view has one iterator per column family, so only one scan can use it at a time.
         """
         if self._snapshots is None:
             raise reasons.store_closed()
         rows = self._iterators.pop(family, None)
         if rows is None:
-            raise RuntimeError(f"a view scans its {family} one at a time")
+            raise RuntimeError(f"scans of `{family}` in a view must run one at a time")
         try:
             for step in scan_rows(rows):
                 yield step
@@ -491,7 +510,7 @@ def _decode_rid(raw: bytes) -> RecordId:
 
 
 class PackedRecords(NamedTuple):
-    """Encoded records of a ScanResponse. Several of them can be concatenated to one message."""
+    """Records encoded as a `ScanResponse`, with their count. Several `wire` values concatenate into one message."""
 
     records: int
     wire: bytes
@@ -500,7 +519,9 @@ class PackedRecords(NamedTuple):
 def pack_record_range(
     rows: RdictIter, begin: bytes, end: bytes, directory: Path, limit: int | None
 ) -> Iterator[PackedRecords]:
-    """Yield the records of an iterator from `begin` to before `end`, at most `limit`, packed in steps.
+    """Yield the records from key `begin` (inclusive) to `end` (exclusive), encoded in chunks of bounded size.
+
+    If `limit` is not None, the scan stops after that many records.
 
     Raises:
         DamagedStore: a block does not match its checksum, or a row is not a record.

@@ -1,7 +1,8 @@
-"""Stores a changed segment as a delta: the records that have another version than in its base, an older full segment.
+"""Delta encoding: stores only those records of a segment that changed since its base, an older full segment.
 
-The worker downloads only the signature of the base. A delta never refers to another delta, so deltas grow with each
-backup until the segment is stored in full again: docs/decisions/0137-deltas.md.
+The worker does not download the base, but only its signature, a small summary of the base's record versions. A delta
+never refers to another delta, so deltas grow with each backup until the segment is stored in full again. See
+docs/decisions/0137-deltas.md.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from quiesce_core.snapshot.containers import (
 from quiesce_core.snapshot.pages import SEGMENT_BYTES, DeltaBase, SegmentRow
 from quiesce_node.worker.reuse import BaseSnapshot
 
-# A delta has at most this part of the size of a full frame. So a restore fetches little more than without deltas.
+# The maximum size of a delta, relative to a full frame. It limits the extra data that a restore must download.
 _MAX_DELTA_FRACTION = 0.5
 
 
 class VersionReused(Exception):
-    """A record has changed without a new version. So no delta against the base snapshot can be trusted."""
+    """A record changed without getting a new version, so no delta against the base snapshot can be trusted."""
 
 
 class SignedBase(NamedTuple):
-    """A row of the base snapshot, with the digest of the pack and the signature of its full segment."""
+    """The base for a delta: a row of the base snapshot, plus the pack digest and signature of its full segment."""
 
     row: SegmentRow
     pack: bytes
@@ -51,58 +52,70 @@ class EncodedSegment(NamedTuple):
 def encode_segment(
     raw: bytes, digest: bytes, records: int, compression: Compression, base: SignedBase | None
 ) -> EncodedSegment:
-    """Return a segment as a delta if that saves enough, and otherwise as a full frame.
+    """Compress a segment (a run of records), as a delta if that saves enough space, and otherwise in full.
+
+    A delta contains only the records that changed since `base`, a full copy of the segment in an earlier backup. They
+    are found using the base's signature, a small summary of its record versions. A full copy normally gets its own
+    signature, for use as a base by later backups. `digest` and `records` are the hash and record count of `raw`.
 
     Raises:
         VersionReused: the hashes in the signature show that the delta would miss a change.
-        SnapshotUnreadable: readers would get another segment from the delta.
+        SnapshotUnreadable: decoding the delta does not reproduce the segment.
     """
-    # Only a single large record makes a longer segment. A delta has whole records, so it would save nothing.
+    # An oversized segment consists of a single large record. Deltas store entire records, so they would save nothing.
     if not records or len(raw) > SEGMENT_BYTES:
         return EncodedSegment(compress(raw, compression))
+
     if base is not None:
         row = base.row
         full = base.row.full_frame
-        if (frame := compress_delta(raw, base.signature, full.digest)) is None:
+        frame = compress_delta(raw, base.signature, full.digest)
+        if frame is None:
             raise VersionReused(
-                f"a record in page {row.page} of record cluster {row.cluster} has changed without a new version"
+                f"a record in page {row.page} of record cluster {row.cluster} changed without a new version"
             )
-        # The size of a full frame is estimated, because its compression is the work that a delta saves.
-        if len(frame) <= _MAX_DELTA_FRACTION * len(raw) * full.stored_length / full.raw_length:
-            # The segment can stand in for its base, because both have the records that the delta leaves out.
+        # Estimate the full frame's size from the base's compression ratio, to avoid compressing the entire segment.
+        max_delta_bytes = _MAX_DELTA_FRACTION * len(raw) * full.stored_length / full.raw_length
+        if len(frame) <= max_delta_bytes:
+            # Verify the round trip. The segment can stand in for its base, because both contain the omitted records.
             if decompress(frame, len(raw), raw) != raw:
-                raise reasons.snapshot_unreadable(object="delta", detail="it changes when it is read")
+                raise reasons.snapshot_unreadable(object="delta", detail="it does not decode to the original data")
             return EncodedSegment(frame, base)
     return EncodedSegment(compress(raw, compression), signature=compress_signature(raw, digest))
 
 
 def _is_base_exhausted(base: DeltaBase) -> bool:
-    """Return whether the deltas of a base have cost about as much as a new base.
+    """Return whether the deltas uploaded for a base have together cost about as much as a new base would.
 
-    The limit is between a half and twice its size, by its digest. So the pages that change at the same rate are not all
-    stored in full by the same backup.
+    The threshold is jittered between half and twice the base's size, using its digest. Otherwise, pages that change at
+    the same rate would all be stored in full by the same backup.
     """
     return base.delta_bytes >= base.stored_length * (0.5 + 1.5 * base.digest[0] / 255)
 
 
 class SignatureFetcher:
-    """Downloads the signatures for changed pages, with few requests and ahead of the consumer.
+    """Prefetches the base signatures for changed pages, using few requests.
 
-    `pages` has their rows in the base snapshot, by (database number, cluster, page), in the order of the page table.
-    `damaged_packs` has the errors of the packs with damaged signatures, by their digests.
+    Args:
+        pages: maps each changed page, as (database number, record cluster, page), to its rows in the base snapshot.
+            It must be in page table order.
+
+    Attributes:
+        damaged_packs: maps the digest of each pack with a damaged signature to the error.
     """
 
     def __init__(self, snapshot: BaseSnapshot, pages: Mapping[tuple[int, int, int], Sequence[SegmentRow]]) -> None:
         self._snapshot = snapshot
         self.damaged_packs: dict[bytes, DamagedObject] = {}
+        # The (page, row) pairs whose signatures have not been consumed yet. `_frames` yields them in the same order.
         self._due = deque((page, row) for page, rows in pages.items() for row in rows if self._can_be_base(row))
         self._frames = self._fetch_due_frames()
 
     def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
-        """Return the bases of a page, by the number of their segment. Call it in the order of the page table.
+        """Return a page's delta bases by segment number. Pages must be requested in page table order.
 
         Raises:
-            RepositoryUnusable: the storage fails, or does not answer.
+            RepositoryUnusable: the storage failed or is unreachable.
         """
         bases = {}
         while self._due and self._due[0][0] <= page:
@@ -117,7 +130,7 @@ class SignatureFetcher:
         return bases
 
     def close(self) -> None:
-        """Drop the requests that have not begun."""
+        """Cancel the downloads that have not started yet."""
         self._frames.close()
 
     def _can_be_base(self, row: SegmentRow) -> bool:
@@ -134,6 +147,7 @@ class SignatureFetcher:
             raise self._snapshot.fetcher.build_frame_error(row.stored_frames[-1], error) from error
 
     def _skip_pack(self, pack: bytes, damage: DamagedObject) -> None:
+        """Record a pack as damaged, and restart the prefetch without it."""
         self.close()
         self.damaged_packs[pack] = damage
         self._due = deque((page, row) for page, row in self._due if self._get_pack(row) != pack)

@@ -1,4 +1,4 @@
-"""Reports the progress of a snapshot, also while its worker waits for the repository."""
+"""Reports a snapshot worker's progress, and sends heartbeats while the worker is waiting for the repository."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from quiesce_node.worker.walk import SnapshotCounts
 
 
 class SnapshotReporter:
-    """Sends the reports of a snapshot worker.
+    """Sends a snapshot worker's progress reports to the daemon.
 
-    A worker that hangs without a pending request sends nothing. So the coordinator can tell it from a worker that waits
-    for a slow repository. `hang_s` is as in `Link.find_wait`.
+    Heartbeats are sent only while a repository request is pending, so the coordinator can distinguish a hung worker
+    from a slow repository. See `Link.find_wait` for `hang_s`.
     """
 
     def __init__(self, parent: Parent[SnapshotProgress], link: Link, hang_s: float | None) -> None:
@@ -26,29 +26,29 @@ class SnapshotReporter:
         self._reported_pages = 0
         self._packs_done = 0
         self._packs_total = 0
-        # Keeps the reports of the two threads in order.
+        # Keeps the reports from the main thread and the heartbeat thread in order.
         self._lock = threading.Lock()
 
     def report_packs(self, done: int, total: int) -> None:
-        """Report how many indexes of packs without a manifest were read."""
+        """Report the progress of indexing orphan packs, which no manifest references."""
         self._packs_done = done
         self._packs_total = total
         self._report_if_due()
 
     def report_pages(self, counts: SnapshotCounts) -> None:
-        """Report the counts. Heartbeats also show their later changes."""
+        """Report the page counts. The object is kept, so that heartbeats include later updates to it."""
         self._counts = counts
         self._report_if_due()
 
     def report_result(self, manifest_draft: bytes) -> None:
-        """Send the last report."""
+        """Send the final report, which contains the draft manifest."""
         progress = self._build_progress()
         progress.phase = SnapshotProgress.PHASE_DONE
         progress.manifest_draft = manifest_draft
         self._parent.report(progress)
 
     def send_heartbeats(self) -> contextlib.AbstractContextManager[None]:
-        """While the block runs, report each request to the repository that is found pending."""
+        """Return a context manager that sends heartbeats whenever a repository request is pending."""
         return self._link.report_waits(lambda _: self._report())
 
     def _report_if_due(self) -> None:
@@ -63,9 +63,9 @@ class SnapshotReporter:
             self._parent.report(progress)
 
     def _advance_reported_pages(self) -> int:
-        """Return the pages to show as done. On a slow link, the reading is many minutes ahead of the uploads."""
+        """Return the page count to report, excluding uploads in flight. On a slow link, these lag by many minutes."""
         counts = self._counts
-        # Pages count while their pack is filled, and the progress must not fall back when its upload begins.
+        # Pages count as done while their pack is being filled. Do not let the progress drop when its upload starts.
         pages = max(self._reported_pages, counts.pages_done - counts.pages_in_flight)
         self._reported_pages = min(pages, counts.pages_done)
         return self._reported_pages

@@ -1,6 +1,7 @@
-"""The worker's side of `process.py`: it follows the orders of the daemon, and cleans up when it is stopped.
+"""The worker's side of the supervision in `process.py`: it applies resource limits, and cleans up when stopped.
 
-Each backup waits for the imports of its worker, so this side imports neither asyncio nor gRPC.
+The daemon sends these limits as "orders" whenever they change. Every backup has to wait for its worker's imports, so
+this module imports neither asyncio nor gRPC.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class WorkerOrder(msgspec.Struct, frozen=True):
-    """How much of the machine a worker may use.
+    """The resource limits that currently apply to a worker.
 
     Attributes:
-        rate_limit: the maximum bytes that it reads per second; 0: no limit.
-        has_clients: it must leave the disk and the processors to clients.
-        is_drained: no client waits for the processors of this node. The disk may still be shared with other nodes.
+        rate_limit: the maximum read rate in bytes per second, or 0 for no limit.
+        has_clients: clients are active, so the worker must yield the disk and the CPUs to them.
+        is_drained: no client depends on this node's CPUs. The disk may still be shared with other nodes.
     """
 
     rate_limit: int
@@ -36,16 +37,22 @@ class WorkerOrder(msgspec.Struct, frozen=True):
 
 
 class WorkerStopped(BaseException):
-    """The worker must stop, because of SIGTERM or SIGINT, or because the daemon has ended."""
+    """The worker must stop because it received SIGTERM or SIGINT, or because the daemon exited."""
 
 
 @contextlib.contextmanager
 def enter_worker(checkpoint: Path, parent: Parent[Any]) -> Iterator[tuple[YieldingThrottle, CheckpointCache]]:
-    """Make this process a worker. The throttle follows the daemon's orders, and the block may get WorkerStopped."""
+    """Set up this process as a low-priority worker, and yield its read throttle and its page cache tracker.
+
+    A background thread updates the throttle whenever the daemon sends new resource limits (orders). A stop signal, or
+    the death of the daemon, raises WorkerStopped in the block. On exit, the checkpoint data that the worker added to
+    the OS page cache is evicted.
+    """
     for signal_number in _STOP_SIGNALS:
         signal.signal(signal_number, _handle_stop_signal)
     set_parent_death_signal(signal.SIGTERM)
     lower_disk_priority()
+
     orders = parent.iter_orders(WorkerOrder)
     throttle = YieldingThrottle(0)
     cache = CheckpointCache(checkpoint)
@@ -59,6 +66,7 @@ def enter_worker(checkpoint: Path, parent: Parent[Any]) -> Iterator[tuple[Yieldi
         for order in orders:
             apply_order(order)
 
+    # Wait for the first order, so that the limits apply from the first read.
     apply_order(next(orders))
     threading.Thread(target=follow_orders, name="orders", daemon=True).start()
     try:

@@ -1,8 +1,7 @@
-"""Runs a worker at idle priority, and replaces it if it starves.
+"""Runs a worker process at idle priority, and restarts it at a higher priority if it is starved of CPU time.
 
-The daemon lowers the priority as soon as the process exists, because clients noticed even the imports of a worker.
-
-This is the side of the daemon, and `orders.py` is that of the worker.
+The daemon lowers the priority as soon as the process exists, because even a worker's imports affected client latency.
+This module runs in the daemon. Its counterpart in the worker is `orders.py`.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from quiesce_node.worker.priority import (
     lower_priority,
 )
 
-# A client that arrives meets a worker without pauses for this long at most.
+# When a client arrives, the worker is told to start yielding within this time.
 _POLL_S = 0.1
 _SILENCE_S = DAY_MS / 1000
 _log = structlog.get_logger("worker")
@@ -34,7 +33,7 @@ _log = structlog.get_logger("worker")
 
 @dataclass(frozen=True)
 class WorkerProgram(ChildProgram[Report]):
-    """A kind of worker. `is_result` recognises its last report. After SIGTERM, it removes unfinished files."""
+    """A type of worker. `is_result` identifies its final report. After SIGTERM, it has `grace_s` to clean up."""
 
     grace_s: float = 2.0
     shares_session: bool = True
@@ -44,9 +43,9 @@ class WorkerProgram(ChildProgram[Report]):
 async def start_worker(
     program: WorkerProgram[Report], *, idle: bool = True, silence_s: float = _SILENCE_S
 ) -> tuple[Child[Report], bool]:
-    """Start a worker that waits for its task. Also return whether it has idle priority. Raises ChildFailed."""
+    """Start a worker, which waits for its task. Return it, and whether it has idle priority. Raises ChildFailed."""
     child = await start_child(program, silence_s=silence_s)
-    # The interpreter has only just begun to start.
+    # At this point, the child's interpreter is still starting up.
     return child, lower_priority(child.pid, idle=idle)
 
 
@@ -61,21 +60,25 @@ async def run_worker(
     idle: bool = True,
     early_start: Awaitable[tuple[Child[Report], bool]] | None = None,
 ) -> Report:
-    """Run a worker, and return its result. It is dead afterwards.
+    """Run a worker process to completion, and return its final report. The process is always gone afterwards.
+
+    If the worker is starved of CPU time at idle priority, it is replaced by a new one at the nice value `NICE`.
 
     Args:
-        program: the kind of worker.
-        task: its input.
-        node_id: for errors.
-        choose_order: is called ten times per second. To stop the worker, it raises the reason.
-        on_report: gets each report. A worker that replaces another one counts from 0 again.
-        silence_s: is long, because a page takes hours at a low rate. A coordinator has its own, shorter timeout.
-        idle: try idle priority first. Otherwise the worker begins at the nice value `NICE`.
-        early_start: a call of `start_worker` that was made before the task was known.
+        program: the type of worker.
+        task: the worker's input.
+        node_id: used in error messages.
+        choose_order: polled ten times per second for the worker's resource limits. It raises an error to stop the
+            worker.
+        on_report: receives each report. The counts restart from 0 if the worker is replaced.
+        silence_s: how long the worker may go without reporting. The default is long, because one page can take hours
+            at a low rate limit. The coordinator has its own, shorter timeout.
+        idle: try idle priority first. Otherwise, start at the nice value `NICE`.
+        early_start: a pending `start_worker` call, made before the task was known, to use instead of a new process.
 
     Raises:
-        SnapshotWorkerFailed: it could not be started, died, or was silent.
-        QuiesceError: the error that it ended with.
+        SnapshotWorkerFailed: the worker could not be started, crashed, or stopped reporting.
+        QuiesceError: the worker failed with this error.
     """
 
     async def read_result(child: Child[Report]) -> Report:
@@ -93,10 +96,11 @@ async def run_worker(
                 child.send_order(task)
                 _log.info(f"{program.name} started", pid=child.pid, priority="idle" if idle else f"nice {NICE}")
                 reader = asyncio.create_task(read_result(child))
-                if await _supervise(child, reader, choose_order, may_starve=idle):
+                has_finished = await _supervise(child, reader, choose_order, may_starve=idle)
+                if has_finished:
                     return reader.result()
-                _log.warning(f"{program.name} gets almost no processor time; starting another one", pid=child.pid)
-            # A reason to stop may have come while the first worker ended.
+                _log.warning(f"{program.name} is starved of CPU time; restarting at a higher priority", pid=child.pid)
+            # This raises an error if the work was cancelled while the starved worker was exiting.
             choose_order()
             start = start_worker(program, idle=False, silence_s=silence_s)
     except ChildFailed as failure:
@@ -108,12 +112,13 @@ async def run_worker(
 async def _supervise(
     child: Child[Report], reader: asyncio.Task[Report], choose_order: Callable[[], WorkerOrder], *, may_starve: bool
 ) -> bool:
-    """Tell a worker each change of its order until `reader` ends. Return False if the worker starves before."""
+    """Send changed resource limits to a worker until `reader` finishes. Return False if the worker starves first."""
     share = ProcessorShare(child.pid)
     sent_order = None
     try:
         while not reader.done():
-            if (order := choose_order()) != sent_order and child.send_order(order):
+            order = choose_order()
+            if order != sent_order and child.send_order(order):
                 sent_order = order
             if may_starve and share.is_starved():
                 return False
@@ -125,8 +130,11 @@ async def _supervise(
 
 
 def _describe_pending_upgrade() -> str:
-    # The worker belongs to the installed version. This process still has the code with which it has started.
+    """Return a prefix for worker errors if the package was upgraded while the node was running, or else "".
+
+    A new worker runs the installed version, whereas the daemon still runs the code that it was started with.
+    """
     installed = next((distribution.version for distribution in distributions(name="quiesce")), "another version")
     if installed == __version__:
         return ""
-    return f"{installed} was installed, and the node still runs {__version__}, so restart the node; "
+    return f"{installed} was installed, but the node is still running {__version__}, so restart the node; "

@@ -1,4 +1,8 @@
-"""The two workers of a backup: one makes a snapshot, and one computes the content id of a checkpoint."""
+"""The entry points of the two worker processes that a backup uses.
+
+`create_snapshot` uploads a checkpoint. `verify_checkpoint` only computes a checkpoint's content id, so that the
+coordinator can compare replicas. `runner.py` starts both, and relays their reports to the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -37,19 +41,19 @@ Request = TypeVar("Request")
 
 
 class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
-    """The input of a worker: the request of the coordinator, and the checkpoint that it means."""
+    """A worker's input: the coordinator's request, and the checkpoint that it refers to."""
 
     request: Request
     checkpoint: Path
     log_position: ManifestPosition
     node_id: int
     cluster_id: str
-    # The version of the daemon, for the manifest.
+    # The daemon's version, which is recorded in the manifest.
     software: str
 
     @contextlib.contextmanager
     def name_node_in_mismatch(self) -> Iterator[None]:
-        """Raise ChecksumMismatch for a TallyMismatch in the block."""
+        """Convert a TallyMismatch raised in the block into a ChecksumMismatch that identifies this node."""
         try:
             yield
         except TallyMismatch as mismatch:
@@ -58,15 +62,18 @@ class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
 
 
 def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[SnapshotProgress]) -> None:
-    """Upload a checkpoint. The last report has the draft of the manifest.
+    """Upload a checkpoint as a snapshot, reusing the data that the repository already contains.
 
-    The coordinator has announced the job in the repository, so collectors spare the objects that the worker finds.
+    Progress is reported to the daemon (`parent`). The final report contains the draft manifest, which the coordinator
+    publishes. The coordinator has already announced the job in the repository, so garbage collection does not delete
+    the objects that this worker reuses.
     """
     request = task.request
     database_names = tuple(task.request.databases)
     started_ms = clock_ms()
     address = resolve_shared_repository(request.repository)
-    reporter = SnapshotReporter(parent, get_link(strip_profile(address)), request.stall_ms / 1000 or None)
+    hang_s = request.stall_ms / 1000 if request.stall_ms else None
+    reporter = SnapshotReporter(parent, get_link(strip_profile(address)), hang_s)
 
     def report_progress(counts: SnapshotCounts) -> None:
         cache.drop_pages_if_due(counts.bytes_read)
@@ -93,18 +100,20 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
                 job_started_ms=find_writer_start_ms(repository.objects, [request.writer_id]),
                 on_index_read=reporter.report_packs,
             )
+
             builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, throttle.choose_cores())
             parameters = SnapshotRequest(
                 request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
             )
             manifest = builder.run(parameters, started_ms=started_ms)
-    # Outside of the blocks: the daemon stops a worker that has sent its result, and that must not cut its cleanup.
+
+    # Report the result only after the cleanup, because the daemon stops the worker as soon as it has the result.
     reporter.report_result(encode_manifest(msgspec.structs.replace(manifest, ended_ms=clock_ms())))
 
 
 @contextlib.contextmanager
 def _abort_writes_on_failure(repository: Repository) -> Iterator[None]:
-    """Remove the temporary files of the uploads that are still running if the block fails, or the worker is stopped."""
+    """If the block fails or the worker is stopped, remove the temporary files of unfinished uploads."""
     try:
         yield
     except BaseException:
@@ -113,7 +122,7 @@ def _abort_writes_on_failure(repository: Repository) -> Iterator[None]:
 
 
 def verify_checkpoint(task: CheckpointTask[ComputeContentIdRequest], parent: Parent[ContentIdProgress]) -> None:
-    """Read all records of a checkpoint, and upload nothing. The last report has the content id."""
+    """Read all records in a checkpoint without uploading anything. The final report contains the content id."""
 
     def report_progress(counts: SnapshotCounts) -> None:
         cache.drop_pages_if_due(counts.bytes_read)

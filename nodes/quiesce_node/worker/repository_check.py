@@ -1,4 +1,4 @@
-"""Checks that the workers of this node could write to a repository."""
+"""Checks, at the coordinator's request, that this node's workers will be able to write to a repository."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ from quiesce_core.repository.storage.waiting import start_in_thread, wait_for_re
 
 _log = structlog.get_logger("worker")
 
-# Each check that hangs keeps a thread.
+# The number of checks is limited, because each hung check ties up a thread.
 _MAX_REPOSITORY_CHECKS = 64
-# Requests that have failed for this long are reported as an outage. The coordinator waits five seconds for the answer.
+# Report an outage once requests have been failing for this long. The coordinator waits only five seconds for a reply.
 _OUTAGE_S = 1.5
 
 
 class RepositoryWriteChecks:
-    """Runs each check on a thread of its own."""
+    """Runs each check in its own thread, so that a hung repository does not block backups to other repositories."""
 
     def __init__(self) -> None:
-        # The repository of each check that has not ended. One that hangs must not keep backups from the others.
+        # The repository address of each running check.
         self._checking: list[str] = []
 
     async def run(self, node_id: int, repository: str, expected_protection: Protection = ANY_PROTECTION) -> None:
-        """Check that this node can write to a repository.
+        """Perform a test write to a repository in a thread, and give up early if the repository is down or hangs.
 
         Raises:
-            NodeCannotWrite: it cannot.
-            NodeRefusesRepository: the repository lacks the expected protection, or the encryption that this node needs.
-            RepositoryUnreachable: the repository does not answer now, which need not be the fault of this node.
-            RepositoryStalled: its file system hangs.
+            NodeCannotWrite: the test write failed.
+            NodeRefusesRepository: the repository does not have the expected protection, or the required encryption.
+            RepositoryUnreachable: the repository is not responding, which is not necessarily this node's fault.
+            RepositoryStalled: the repository's file system hangs.
         """
-        # A file system may hang for ever, while a request to a bucket ends by itself.
+        # A file system can hang forever, whereas a request to a bucket eventually times out.
         is_hanging = repository in self._checking and not is_bucket_address(repository)
         if is_hanging or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
-            detail = "an earlier check has not ended. Find out whether the file systems of this node respond"
+            detail = "an earlier check is still running. Make sure that this node's file systems are responding"
             raise RepositoryUnreachable(repository=repository, detail=detail)
         started_s = time.monotonic()
         location = strip_profile(repository)
@@ -57,26 +57,28 @@ class RepositoryWriteChecks:
         self._checking.append(repository)
         hang_s = get_store_timeouts().hang_s
         error = await wait_for_repositories(write, [location], hang_s=hang_s, on_poll=check_for_outage)
-        if error is not None:
-            if isinstance(error, RepositoryUnreachable):
-                raise error
-            refused = is_error(error, reasons.repository_changed, reasons.repository_not_encrypted)
-            raise (reasons.node_refuses_repository if refused else reasons.node_cannot_write)(
-                node_id=node_id, repository=repository, detail=error.message().removesuffix(".")
-            ) from error
+        if error is None:
+            return
+
+        if isinstance(error, RepositoryUnreachable):
+            raise error
+        detail = error.message().removesuffix(".")
+        if is_error(error, reasons.repository_changed, reasons.repository_not_encrypted):
+            raise reasons.node_refuses_repository(node_id=node_id, repository=repository, detail=detail) from error
+        raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail=detail) from error
 
 
 def _try_repository_write(repository: str, expected_protection: Protection) -> QuiesceError | None:
-    """Write something to a repository and remove it. Return the error if that fails."""
+    """Write a test object to a repository and delete it. Return the error, or None on success."""
     try:
         address = resolve_shared_repository(repository)
         open_repository(address, expected=expected_protection, retry_limit=RetryLimit.CALL).objects.check_writable()
     except RepositoryMissing:
-        detail = "this machine has no repository there. Mount the same file system as on the coordinator's machine"
+        detail = "it was not found on this machine. Mount the same file system as on the coordinator's machine"
         return RepositoryMissing(repository=repository, detail=detail)
     except QuiesceError as error:
         return error
     except Exception as error:  # noqa: BLE001 - the caller must get an answer
-        _log.exception("the check of a repository failed unexpectedly")
+        _log.exception("repository check failed unexpectedly")
         return QuiesceError(detail=f"{type(error).__name__}: {error}")
     return None

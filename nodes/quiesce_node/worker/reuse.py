@@ -1,8 +1,11 @@
-"""Finds data that the repository already has: unchanged pages by their stamps, equal content by its digest.
+"""Makes snapshots incremental, by finding the data that the repository already contains.
 
-For a changed page, it finds the older segment that a delta can refer to.
+There are two sources of reusable data:
 
-Packs that no manifest names count too: a worker that died has uploaded them.
+* The base snapshot. A page whose stamp (the log index of its last change) is unchanged need not even be read. Other
+  segments are deduplicated by digest, or stored as deltas against their older versions.
+* Orphan packs, which no manifest references. They are typically left by an interrupted backup, so reusing them lets
+  the next attempt keep what was already uploaded.
 """
 
 from __future__ import annotations
@@ -25,17 +28,26 @@ from quiesce_core.snapshot.containers import PACK_BYTES, PackEntry, compute_pack
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from quiesce_core.snapshot.pages import DeltaBase, PageTable, SegmentRow
 
-# Bounds the memory for the segments in packs without a manifest, at about 200 bytes each. This is more than three
-# attempts to upload the largest supported snapshot can leave.
+# Bounds the memory used to index orphan packs, at about 200 bytes per segment. Three attempts to upload the largest
+# supported snapshot leave fewer segments than this.
 _MAX_ORPHAN_SEGMENTS = 4_000_000
-# The number of a pack, the offset and length of a segment, and the offset and length of its signature, or zeros.
+# Pack number, segment offset, segment length, signature offset, signature length. The last two are 0 if there is none.
 _ORPHAN_ENTRY = struct.Struct("5I")
-# The part of a pack that is assumed to be its index, to limit how many indexes are read ahead.
+# The estimated size of a pack's index relative to the pack. It is used to limit how many indexes are prefetched.
 _INDEX_FRACTION = 1 / 48
-# A pack is sparse if a snapshot uses less than this part of it. With a half, backups would upload much more: a page
-# would be stored again each time that as many other pages have changed.
+# A pack is sparse if a snapshot uses less than this fraction of it. With 0.5, backups would upload much more: about
+# one unchanged page for every changed page.
 SPARSE_FRACTION = 0.25
+# The fraction of a snapshot's data that one backup may upload again in order to retire sparse packs.
 _MAX_REPACK_FRACTION = 0.02
+
+
+class _BaseCriteria(NamedTuple):
+    """The properties of the new snapshot that determine which existing snapshot is its best base."""
+
+    cluster_id: str
+    log_position: ManifestPosition
+    database_names: Collection[str]
 
 
 def find_reusable_content(
@@ -50,41 +62,49 @@ def find_reusable_content(
     job_started_ms: int | None = None,
     on_index_read: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> ReusableContent:
-    """Return the content that a snapshot of `database_names` may reuse, except the objects in `excluded_names`.
+    """Find the data that a new snapshot can reuse: a base snapshot, and orphan packs that no manifest references.
 
-    This is the base, and packs without a manifest. A `full` snapshot may reuse only the packs of the earlier attempts
-    of its job. These are the packs since `job_started_ms`, which is by the clock of the storage. `on_index_read` gets
-    the number of packs without a manifest whose index was read, and their total.
+    The preferred base is the newest earlier snapshot of the same cluster that contains the most of the databases.
+    Failing that, a snapshot of another cluster can still save uploads, such as the one this cluster was restored from.
 
-    The base is the newest snapshot of the same cluster up to that log position that has most of those databases. If
-    there is none, a snapshot of another cluster still saves uploads, for example the one that this cluster was restored
-    from. Damaged or missing objects are reported to `warn` and uploaded again.
+    Args:
+        repository: the destination of the new snapshot.
+        cluster_id: the cluster that is being backed up.
+        log_position: the position of the new snapshot.
+        database_names: the databases in the new snapshot.
+        warn: receives a message for each damaged or missing object. Such data is uploaded again.
+        excluded_names: objects that must not be reused.
+        full: use no base, and reuse only the packs uploaded by earlier attempts of the same job.
+        job_started_ms: when the job started, by the storage's clock. Packs written since then count as its own.
+        on_index_read: receives the number of orphan packs indexed so far, and their total.
     """
     stored_packs = repository.list_packs()
     packs = {pack: info for pack, info in stored_packs.items() if info.name not in excluded_names}
     own_packs = {
         pack for pack, info in packs.items() if job_started_ms is not None and info.modified_ms >= job_started_ms
     }
-    candidates = set(own_packs)
+
+    orphan_digests = set(own_packs)
     if full:
         base = None
         manifests = repository.list_snapshots(lambda damage: warn(damage.message())) if own_packs else []
-        # Equal content would get the name of an existing object, and so share it.
+        # Exclude all existing names. Objects are content-addressed, so identical data would otherwise be shared.
         infos = (*stored_packs.values(), *repository.objects.list_objects(storage.TABLES))
         excluded_names = {*excluded_names, *(info.name for info in infos)}
     else:
         pack_sizes = {pack: info.size for pack, info in packs.items()}
-        criteria = cluster_id, log_position, database_names
+        criteria = _BaseCriteria(cluster_id, log_position, database_names)
         manifests, base = _read_manifests_until_base(repository, pack_sizes, criteria, warn)
-        candidates |= _find_packs_after_base(packs, base)
-    candidates.difference_update(pack.digest for manifest in manifests for pack in manifest.packs)
-    orphans = OrphanPacks(repository, {pack: packs[pack] for pack in candidates}, own_packs, warn)
+        orphan_digests |= _find_packs_after_base(packs, base)
+
+    orphan_digests.difference_update(pack.digest for manifest in manifests for pack in manifest.packs)
+    orphans = OrphanPacks(repository, {pack: packs[pack] for pack in orphan_digests}, own_packs, warn)
     orphans.read_indexes(on_index_read)
     return ReusableContent(base, orphans, excluded_names, warn)
 
 
 def _find_packs_after_base(packs: Mapping[str, ObjectInfo], base: BaseSnapshot | None) -> set[str]:
-    """Leave out the packs that are older than the base. They belong to snapshots whose manifests were not read."""
+    """Return the packs that may be orphans. Packs older than the base belong to manifests that were not read."""
     if base is None or not base.same_timeline:
         return set(packs)
     base_packs = (packs[summary.digest] for summary in base.manifest.packs if summary.digest in packs)
@@ -95,13 +115,13 @@ def _find_packs_after_base(packs: Mapping[str, ObjectInfo], base: BaseSnapshot |
 def _read_manifests_until_base(
     repository: Repository,
     pack_sizes: Mapping[str, int],
-    criteria: tuple[str, ManifestPosition, Collection[str]],
+    criteria: _BaseCriteria,
     warn: Callable[[str], None],
 ) -> tuple[list[Manifest], BaseSnapshot | None]:
-    """Return the manifests that were read, and the base.
+    """Choose a base snapshot. Return the manifests that were read, and the base, or None if there is no usable one.
 
-    The newest manifests are read first, and no more than necessary. So the cost does not grow with the number of
-    snapshots.
+    Manifests are read newest first, stopping at the first usable earlier snapshot of this cluster that contains all the
+    databases, so the cost does not grow with the number of snapshots. If there is none, choose the best of the rest.
     """
     cluster_id, log_position, database_names = criteria
     manifests: list[Manifest] = []
@@ -119,9 +139,14 @@ def _select_best_base(
     repository: Repository,
     manifests: Iterable[Manifest],
     pack_sizes: Mapping[str, int],
-    criteria: tuple[str, ManifestPosition, Collection[str]],
+    criteria: _BaseCriteria,
     warn: Callable[[str], None],
 ) -> BaseSnapshot | None:
+    """Choose the existing snapshot (the base) whose data a new backup will reuse. Return None if none is intact.
+
+    Prefer earlier snapshots of the same cluster, then snapshots that contain more of the databases, and then later
+    log positions. Packs that are missing or mostly obsolete (sparse) are not reused, so their pages are uploaded again.
+    """
     cluster_id, log_position, database_names = criteria
 
     def rank_manifest(manifest: Manifest) -> tuple[bool, int, int, int]:
@@ -141,7 +166,7 @@ def _select_best_base(
             continue
         usable_packs = _find_usable_packs(manifest, pack_sizes, warn)
         if manifest.complete:
-            # The snapshot of a single database uses little of the packs that it shares with the others.
+            # Only a snapshot of all databases shows which packs are sparse, because databases share packs.
             usable_packs -= _find_sparse_packs(table, pack_sizes)
         same_timeline = _is_earlier_in_cluster(manifest, cluster_id, log_position)
         return BaseSnapshot(repository, manifest, table, usable_packs, same_timeline=same_timeline)
@@ -149,11 +174,10 @@ def _select_best_base(
 
 
 def _is_earlier_in_cluster(manifest: Manifest, cluster_id: str, log_position: ManifestPosition) -> bool:
-    manifest_position = manifest.log_position
-    return manifest.cluster_id == cluster_id and (manifest_position.term, manifest_position.index) <= (
-        log_position.term,
-        log_position.index,
-    )
+    """Return whether a snapshot was taken of this cluster, at or before `log_position`."""
+    if manifest.cluster_id != cluster_id:
+        return False
+    return (manifest.log_position.term, manifest.log_position.index) <= (log_position.term, log_position.index)
 
 
 def _find_usable_packs(manifest: Manifest, pack_sizes: Mapping[str, int], warn: Callable[[str], None]) -> set[bytes]:
@@ -163,28 +187,33 @@ def _find_usable_packs(manifest: Manifest, pack_sizes: Mapping[str, int], warn: 
             usable_packs.add(bytes.fromhex(pack.digest))
         else:
             warn(
-                f"pack {pack.digest} of snapshot {manifest.snapshot_id} is missing, damaged, archived or about to be "
-                "removed; its pages are read again"
+                f"pack {pack.digest} of snapshot {manifest.snapshot_id} is missing, damaged, in cold storage or about "
+                "to be removed; its pages are read again"
             )
     return usable_packs
 
 
 def _find_sparse_packs(table: PageTable, pack_sizes: Mapping[str, int]) -> set[bytes]:
-    """Return packs of which a snapshot uses little. The next snapshot stores their pages again.
+    """Return the digests of mostly obsolete packs, whose remaining pages the next snapshot should upload again.
 
-    Otherwise the packs would have to stay for ever, although most of their pages have changed since. The sparsest packs
-    come first, and only a small part of the data is stored again at once.
+    Otherwise, a few unchanged pages would keep such a pack alive forever. The sparsest packs are chosen first, within
+    a budget, so that each backup uploads only a small part of the data again.
     """
-    lengths: defaultdict[int, list[int]] = defaultdict(list)
-    for frame in (frame for row in table.rows for frame in row.stored_frames):
-        lengths[frame.pack].append(frame.stored_length)
-    # The index counts too. Otherwise a pack of tiny deltas would be sparse as soon as it is written.
-    used_bytes = {table.packs[pack].hex(): compute_pack_size(frames) for pack, frames in lengths.items()}
+    frame_lengths_by_pack: defaultdict[int, list[int]] = defaultdict(list)
+    for row in table.rows:
+        for frame in row.stored_frames:
+            frame_lengths_by_pack[frame.pack].append(frame.stored_length)
+    # Count the pack's index as used, or a pack of tiny deltas would be sparse as soon as it is written.
+    used_bytes = {
+        table.packs[pack].hex(): compute_pack_size(lengths) for pack, lengths in frame_lengths_by_pack.items()
+    }
+    packs_by_usage = sorted(
+        (length / pack_sizes[pack], pack) for pack, length in used_bytes.items() if pack_sizes.get(pack)
+    )
+
     budget_bytes = max(PACK_BYTES * SPARSE_FRACTION, sum(used_bytes.values()) * _MAX_REPACK_FRACTION)
     sparse_packs = set()
-    for used_fraction, pack in sorted(
-        (length / pack_sizes[pack], pack) for pack, length in used_bytes.items() if pack_sizes.get(pack)
-    ):
+    for used_fraction, pack in packs_by_usage:
         budget_bytes -= used_bytes[pack]
         if used_fraction >= SPARSE_FRACTION or budget_bytes < 0:
             break
@@ -193,9 +222,9 @@ def _find_sparse_packs(table: PageTable, pack_sizes: Mapping[str, int]) -> set[b
 
 
 class ReusableContent:
-    """All data that a new snapshot may refer to: the base, if there is one, and packs without a manifest.
+    """All existing data that a new snapshot may reference: the base snapshot, if any, and the orphan packs.
 
-    `excluded_names` has the names of objects that must neither be used nor stored again under the same name.
+    The objects in `excluded_names` must not be reused, and nothing may be stored under their names.
     """
 
     def __init__(
@@ -214,11 +243,11 @@ class ReusableContent:
 
     @property
     def bytes_downloaded(self) -> int:
-        """Total bytes of packs that were fetched so far."""
+        """The number of bytes downloaded from packs so far."""
         return self._orphans.bytes_read + (self.base.fetcher.bytes_read if self.base else 0)
 
     def exclude_packs(self, damaged_packs: Mapping[bytes, DamagedObject]) -> None:
-        """Report packs of the base as damaged, given their errors by digest. Nothing in them is reused from now on."""
+        """Warn about damaged packs in the base, and stop reusing them. `damaged_packs` maps digests to errors."""
         for pack, damage in damaged_packs.items():
             self._warn(damage.message())
             self._damaged_packs[pack] = damage
@@ -226,14 +255,15 @@ class ReusableContent:
                 self.base.usable_packs.discard(pack)
 
     def list_damaged_packs(self, pack_sizes: Mapping[str, int]) -> set[str]:
-        """Return the packs of the base that this run has found damaged, or that lack their size in `pack_sizes`."""
+        """Return the base's packs that were found damaged, or that are missing or the wrong size in `pack_sizes`."""
         summaries = self.base.manifest.packs if self.base else ()
-        return {summary.digest for summary in summaries if pack_sizes.get(summary.digest) != summary.size} | {
-            pack.hex() for pack, damage in self._damaged_packs.items() if not isinstance(damage, ObjectArchived)
-        }
+        incomplete = {summary.digest for summary in summaries if pack_sizes.get(summary.digest) != summary.size}
+        # A pack in cold storage is unreadable, but not damaged.
+        corrupt = {pack.hex() for pack, damage in self._damaged_packs.items() if not isinstance(damage, ObjectArchived)}
+        return incomplete | corrupt
 
     def add_table(self, table: PageTable) -> None:
-        """Add the segments of a table that this run has made, so that a second pass does not upload them again."""
+        """Make the segments from this worker's previous pass reusable, so that the next pass does not upload them."""
         self._stored = {
             row.digest: SegmentLocation.from_row(table, row)
             for row in table.rows
@@ -241,21 +271,18 @@ class ReusableContent:
         }
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
-        """Return the place of the content with this digest, or of the delta with this id, or None."""
-        return (
-            (self.base.find_segment(digest) if self.base else None)
-            or self._stored.get(digest)
-            or self._orphans.find_segment(digest)
-        )
+        """Return the location of the segment with this digest, or the delta with this id, or None if it is new."""
+        base_location = self.base.find_segment(digest) if self.base else None
+        return base_location or self._stored.get(digest) or self._orphans.find_segment(digest)
 
 
 class BaseSnapshot:
-    """An earlier snapshot.
-
-    Its pages need not be uploaded again. If a page's stamp is unchanged, it need not even be read.
+    """An existing snapshot whose pages need not be uploaded again, or even read if their stamps are unchanged.
 
     Attributes:
-        usable_packs: the digests of the packs that a new snapshot may refer to.
+        usable_packs: the digests of the packs that a new snapshot may reference.
+        same_timeline: this is an earlier snapshot of the same cluster. Only then can its stamps and record versions be
+            compared with the checkpoint.
     """
 
     def __init__(
@@ -282,16 +309,17 @@ class BaseSnapshot:
         return all(self.table.packs[frame.pack] in self.usable_packs for frame in row.frames)
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
-        """Return the place of the content with this digest, or None."""
+        """Return the location of the segment with this digest, or None if no usable pack contains it."""
         row = self._rows_by_digest.get(digest)
         return SegmentLocation.from_row(self.table, row) if row and self._is_usable(row) else None
 
     def find_outdated_rows(
         self, database_name: str, database_id: int, cluster: int, page: int, stamp: int
     ) -> list[SegmentRow]:
-        """Return the rows of a page that has changed since the base, or whose packs must not be used.
+        """Return the base's rows for a page that has changed since the base, or whose packs cannot be reused.
 
-        There are none for another cluster or database, because equal versions say nothing about its records.
+        These are the candidates for delta bases. The list is empty if the base comes from another cluster or
+        database, because equal record versions do not imply equal content there.
         """
         if not self.same_timeline or (database_name, database_id) not in self._databases:
             return []
@@ -301,11 +329,11 @@ class BaseSnapshot:
     def find_unchanged_segments(
         self, database_name: str, database_id: int, cluster: int, page: int, stamp: int
     ) -> list[tuple[SegmentRow, SegmentLocation]] | None:
-        """Return the segments of a page that has not changed since the base. None: the page must be read.
+        """Return the base's segments for a page if the page is unchanged, or None if it must be read.
 
-        The list is empty if the page had no records then and has none now.
+        `stamp` is the log index of the page's last change. An empty list means that the page was and still is empty.
         """
-        # A database that is not in the base has no rows there, but it need not be empty.
+        # Missing rows prove that a page was empty only if the base contains this database.
         is_covered = (
             self.same_timeline
             and (database_name, database_id) in self._databases
@@ -314,15 +342,18 @@ class BaseSnapshot:
         if not is_covered:
             return None
         rows = self._pages.get((database_name, cluster, page), [])
-        # If the stamps differ, one of them is wrong. So the page must be read. A page without a checksum must be
-        # read too, because nothing could confirm it.
+        # The page has not changed since the base, so differing stamps mean that one of them is wrong. Read the page in
+        # that case, and also if a row has no checksum, because its content could not be verified.
         if all(row.stamp == stamp and row.checksum and self._is_usable(row) for row in rows):
             return [(row, SegmentLocation.from_row(self.table, row)) for row in rows]
         return None
 
 
 class OrphanPacks:
-    """Finds segments by their digests in packs that no manifest names. `own_packs` were uploaded by this job."""
+    """Indexes the packs that no manifest references, so that their segments can be reused.
+
+    `packs` maps pack digests to their listings. `own_packs` are the digests of the packs that this job uploaded.
+    """
 
     def __init__(
         self,
@@ -337,15 +368,16 @@ class OrphanPacks:
         self._packs = sorted(packs, key=lambda pack: (-packs[pack].modified_ms, pack))
         self._warn = warn
         self.bytes_read = 0
-        # A pack is normally read once before it is reused: it may be left of a snapshot that was deleted because of
-        # damage. But a download from a bucket could take as long as a new upload, and a pack that this job has stored
-        # there is as reliable as if its worker had not died.
+        # A pack is normally downloaded and verified before it is reused, because it may be left over from a snapshot
+        # that was deleted as damaged. This job's own packs in a bucket are exempt: downloading them could take as long
+        # as uploading them again, and they are as reliable as if the worker had never been interrupted.
         trusted_packs = own_packs if is_bucket_address(repository.location) else ()
         self._intact_by_pack = dict.fromkeys(trusted_packs, True)
+        # Maps each segment digest to a packed `_ORPHAN_ENTRY`.
         self._entries: dict[bytes, bytes] = {}
 
     def read_indexes(self, on_index_read: Callable[[int, int], None]) -> None:
-        """Read the indexes of the packs in parallel. Raises RepositoryUnusable if the storage fails."""
+        """Read the pack indexes in parallel. Raise RepositoryUnusable if the storage fails."""
         requests = ((pack, int(self._infos[pack].size * _INDEX_FRACTION)) for pack in self._packs)
         with closing(run_ahead(self._read_index, requests, self._repository.location)) as indexes:
             for pack_number, index in enumerate(indexes):
@@ -364,14 +396,14 @@ class OrphanPacks:
 
     def _add_index(self, pack_number: int, index: list[PackEntry]) -> None:
         extents = {entry.digest: (entry.offset, entry.stored_length) for entry in index}
-        # The signatures follow their segments, so each is taken out before the loop reaches it.
+        # A signature comes after its segment in the index, so it is popped before the loop can take it for a segment.
         for entry in index:
             if (extent := extents.pop(entry.digest, None)) is not None:
                 signature = extents.pop(compute_signature_id(entry.digest), (0, 0))
                 self._entries.setdefault(entry.digest, _ORPHAN_ENTRY.pack(pack_number, *extent, *signature))
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
-        """Return the place of the content with this digest, if a pack has it and the pack is undamaged."""
+        """Return the location of the segment with this digest, or None if no intact orphan pack contains it."""
         if (entry := self._entries.get(digest)) is None:
             return None
         pack_number, offset, stored_length, signature_offset, signature_length = _ORPHAN_ENTRY.unpack(entry)
@@ -395,9 +427,10 @@ class OrphanPacks:
 
 
 class SegmentLocation(NamedTuple):
-    """The place of a segment. `pack` is the digest of a pack in the repository, or the number of a pack of this run.
+    """Where a segment is stored.
 
-    A delta has a `base`, which is in the pack with the digest `base_pack`. `signature` is as in `SegmentRow`.
+    `pack` is the digest of an existing pack, or the sequence number of a new pack whose digest is not known yet. A
+    delta also has a `base`, which is stored in the pack with the digest `base_pack`. See `SegmentRow` for `signature`.
     """
 
     pack: bytes | int
@@ -409,6 +442,6 @@ class SegmentLocation(NamedTuple):
 
     @classmethod
     def from_row(cls, table: PageTable, row: SegmentRow) -> SegmentLocation:
-        """Return the place that a row of a table names."""
+        """Return the location that a page table row references."""
         base_pack = table.packs[row.base.pack] if row.base else b""
         return cls(table.packs[row.pack], row.offset, row.stored_length, row.base, base_pack, row.signature)

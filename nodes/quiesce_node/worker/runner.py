@@ -1,8 +1,11 @@
-"""Runs workers on checkpoints: to make a snapshot, or to verify the snapshot of another replica.
+"""Manages the worker processes that read a checkpoint, to create a snapshot or to verify another replica's snapshot.
 
-A snapshot needs a lease on this node, and the checkpoint of that lease. A verification concerns the same log position,
-and the lease may be on any node. It usually needs only `CheckpointDigests`, and no worker. Of each kind, one worker
-runs at a time.
+This module runs in the daemon, and serves the coordinator's `TakeSnapshot` and `ComputeContentId` calls. Each request
+specifies an epoch, which identifies both the backup's lease and the checkpoint taken under it.
+
+A snapshot requires the lease to be on this node. A verification reads this node's checkpoint at the same log position,
+wherever the lease is. It usually needs only `CheckpointDigests`, and no worker. At most one worker of each type runs at
+a time.
 """
 
 from __future__ import annotations
@@ -55,13 +58,13 @@ VERIFICATION = WorkerProgram(
 )
 _Request = TakeSnapshotRequest | ComputeContentIdRequest
 _POLL_INTERVAL_S = 1.0
-# A caller that does not read loses the oldest reports. Each report has the totals.
+# If the caller falls behind, the oldest reports are dropped. That is harmless, because reports contain running totals.
 _MAX_UNREAD_REPORTS = 16
 _log = structlog.get_logger("worker")
 
 
 class CheckpointDigests:
-    """The definitions and rolling checksums of one state of a store. No record is read."""
+    """The database definitions and rolling checksums at a checkpoint. Collecting them does not read any records."""
 
     def __init__(self, state: StoreState, view: StoreView) -> None:
         with view:
@@ -72,7 +75,7 @@ class CheckpointDigests:
             }
 
     def build_report(self, database_names: Sequence[str]) -> ContentIdProgress:
-        """Return the digests of the named databases, or of all. Raises UnknownDatabase."""
+        """Return the digests of the given databases, or of all databases if none are given. Raises UnknownDatabase."""
         databases = select_databases(self._databases, tuple(database_names))
         tallies = {
             (database.name, cluster): tally
@@ -89,19 +92,21 @@ class _RunningWorker:
     stop_reason: QuiesceError | None = None
 
     async def stop(self, reason: QuiesceError) -> None:
-        """Wait until the worker is dead. The task is not cancelled, because that could cut its time to clean up."""
+        """Ask the worker to stop, and wait until it has exited. Cancelling the task could cut its cleanup short."""
         self.stop_reason = self.stop_reason or reason
         await asyncio.wait([self.task])
 
 
 @dataclass(kw_only=True, eq=False)
 class CheckpointWorkers:
-    """The workers of a node. Each stops if its caller leaves, its lease ends, its checkpoint goes or the node stops.
+    """Starts and stops a node's snapshot and verification workers.
+
+    A worker is stopped when its caller disconnects, its lease is lost, its checkpoint is removed, or the node stops.
 
     Args:
-        get_lease: returns the lease in the applied state, on whichever node it is.
-        has_clients: returns whether workers must pause for clients.
-        on_damage: called if a checkpoint is damaged. The store uses the same table files.
+        get_lease: returns the current lease from the applied state, whichever node it is on.
+        has_clients: returns whether workers must yield to clients.
+        on_damage: called if a checkpoint is damaged, because the store shares its table files.
     """
 
     node_id: int
@@ -118,22 +123,22 @@ class CheckpointWorkers:
     _early_start: asyncio.Task[tuple[Child[Any], bool]] | None = field(default=None, init=False)
 
     def start_snapshot_worker_early(self) -> None:
-        """Let a worker import its modules during the drain and the checkpoint. If unused, it ends after the drain."""
+        """Start a worker ahead of time, so that its imports overlap with the drain. `run` stops it if it is unused."""
         if self._early_start is None and self._shutdown_error is None:
             self._early_start = asyncio.create_task(start_worker(SNAPSHOT))
 
     async def create_snapshot(self, request: TakeSnapshotRequest) -> AsyncGenerator[SnapshotProgress]:
-        """Yield the progress of a snapshot. A later request replaces this one, and can reuse what was uploaded.
+        """Run the snapshot worker and yield its progress. A later request replaces this one, and reuses its uploads.
 
         Raises:
-            InvalidRequest: the request names no snapshot or no repository.
-            LeaseLost: the lease is not on this node, or has ended.
-            NoCheckpoint: this node has no checkpoint of that epoch.
-            QuiesceError: the worker ended with this error.
+            InvalidRequest: the snapshot id or the repository is missing.
+            LeaseLost: the lease is on another node, or is no longer valid.
+            NoCheckpoint: this node has no checkpoint for the epoch.
+            QuiesceError: the worker failed with this error.
         """
         if not request.snapshot_id or not request.repository:
             raise InvalidRequest(detail="the snapshot id or the repository is missing")
-        # An invalid address must not replace a running worker.
+        # Validate the address first, so that an invalid request does not stop a running worker.
         resolve_shared_repository(request.repository)
         async with aclosing(self._stream_reports(SNAPSHOT, request)) as reports:
             async for progress in reports:
@@ -141,35 +146,43 @@ class CheckpointWorkers:
                 yield progress
 
     async def compute_content_id(self, request: ComputeContentIdRequest) -> AsyncGenerator[ContentIdProgress]:
-        """Yield the digests, if they suffice. Otherwise yield the progress of a worker, and at last the content id.
+        """Yield the values with which the coordinator compares this replica's checkpoint to the snapshot.
 
-        A later request replaces this one.
+        If the request accepts digests and they were captured at the checkpoint, yield only those. Otherwise, run a
+        worker that reads all records, and yield its progress, ending with the content id. A later request replaces
+        this one.
 
         Raises:
-            LeaseLost: the lease of that epoch has ended.
-            NoCheckpoint: this node has no checkpoint of that epoch.
-            QuiesceError: the worker ended with this error.
+            LeaseLost: the lease with this epoch is no longer valid.
+            NoCheckpoint: this node has no checkpoint for the epoch.
+            QuiesceError: the worker failed with this error.
         """
         self._check_lease(request)
-        if request.digests_suffice and (captured := self._digests) is not None and captured[0] == request.epoch:
-            digests = await asyncio.shield(asyncio.wrap_future(captured[1]))
-            yield await asyncio.to_thread(digests.build_report, request.databases)
-            return
+        # Read the attribute only once, because the applier thread may replace it.
+        captured = self._digests
+        if request.digests_suffice and captured is not None:
+            captured_epoch, pending_digests = captured
+            if captured_epoch == request.epoch:
+                digests = await asyncio.shield(asyncio.wrap_future(pending_digests))
+                yield await asyncio.to_thread(digests.build_report, request.databases)
+                return
+
         async with aclosing(self._stream_reports(VERIFICATION, request)) as reports:
             async for progress in reports:
                 yield progress
 
     def capture_digests(self, epoch: int, store: Store, executor: Executor) -> None:
-        """Keep the digests of the current state. The applier calls this at a checkpoint, so `executor` reads them."""
+        """Capture the digests of the current state. They are read in `executor`, so as not to block the applier."""
         state = store.state
         self._digests = None
         if self.node_id not in state.diverged.named_at:
             self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
     async def run(self) -> None:
-        """Stop an unused worker, and remove the checkpoint for verification if the disk is full.
+        """Clean up periodically until cancelled.
 
-        Runs until cancelled.
+        This stops a worker that was started early but never used. If the disk is full, it also deletes a checkpoint
+        that is only needed to verify another replica's snapshot.
         """
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -178,19 +191,21 @@ class CheckpointWorkers:
             lease = self.get_lease()
             if lease is None or lease.node_id == self.node_id:
                 continue
-            if self.is_disk_full() and (epoch := lease.epoch) in self.data.list_checkpoint_epochs():
-                _log.warning("disk full: the checkpoint for the verification of replicas is deleted", epoch=epoch)
+            epoch = lease.epoch
+            if self.is_disk_full() and epoch in self.data.list_checkpoint_epochs():
+                _log.warning("disk full: deleting the checkpoint kept for replica verification", epoch=epoch)
                 await self.remove_checkpoint(epoch)
 
     async def remove_checkpoint(self, epoch: int) -> None:
-        """Stop the workers that read a checkpoint, and remove it."""
+        """Stop any workers that are reading a checkpoint, and then remove it."""
         reason = reasons.no_checkpoint(node_id=self.node_id, epoch=epoch)
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values() if worker.epoch == epoch))
         await asyncio.to_thread(self.data.remove_checkpoint, epoch)
 
     async def stop(self) -> None:
-        """Stop the workers, and start no other ones, because the daemon is stopping."""
-        # The same error as for a node that was killed. The coordinator then waits for the restart of a named replica.
+        """Stop all workers and reject new ones, because the daemon is shutting down."""
+        # Use the same error as for a killed node, so that the coordinator waits for an explicitly requested replica
+        # to restart.
         reason = Unavailable(addresses=f"node {self.node_id}", seconds=0, detail="the node is being stopped")
         self._shutdown_error = reason
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values()))
@@ -211,7 +226,11 @@ class CheckpointWorkers:
                 await child.aclose()
 
     async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
-        """Run a worker in a task of its own, so that it is supervised even while the caller does not read."""
+        """Start a worker, replacing any running worker of the same type, and yield its reports.
+
+        The worker is supervised by a separate task, so that supervision continues while the caller is not reading.
+        Closing this generator stops the worker. If the worker fails, its error is raised after its last report.
+        """
         task = self._build_task(request)
         while program in self._running:
             replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
@@ -219,6 +238,8 @@ class CheckpointWorkers:
             self._check_lease(request)
         if self._shutdown_error is not None:
             raise self._shutdown_error
+
+        # None marks the end of the reports.
         reports: asyncio.Queue[Report | None] = asyncio.Queue(_MAX_UNREAD_REPORTS)
 
         def add_report(report: Report | None) -> None:
@@ -230,18 +251,20 @@ class CheckpointWorkers:
             try:
                 await self._run_worker(program, task, add_report)
             except QuiesceError as error:
-                # Not raised, because the caller may have left.
+                # Return the error instead of raising it, because the caller may no longer be there to retrieve it.
                 return error
             finally:
                 del self._running[program]
                 add_report(None)
             return None
 
-        worker = self._running[program] = _RunningWorker(request.epoch, asyncio.create_task(run_to_end()))
+        worker = _RunningWorker(request.epoch, asyncio.create_task(run_to_end()))
+        self._running[program] = worker
         try:
             while (report := await reports.get()) is not None:
                 yield report
         finally:
+            # If the caller left early, this makes the supervising task stop the worker.
             worker.stop_reason = worker.stop_reason or LeaseLost(epoch=request.epoch)
         if (error := worker.task.result()) is not None:
             raise error
@@ -249,6 +272,7 @@ class CheckpointWorkers:
     async def _run_worker(
         self, program: WorkerProgram[Report], task: CheckpointTask[_Request], on_report: Callable[[Report], None]
     ) -> None:
+        """Run a worker until it finishes, loses its lease or is asked to stop. Report a damaged checkpoint."""
         request = task.request
         worker = self._running[program]
 
@@ -264,9 +288,10 @@ class CheckpointWorkers:
                 program, task, node_id=self.node_id, choose_order=choose_order, on_report=on_report, early_start=start
             )
         except QuiesceError as error:
-            # The checkpoint is removed when the lease ends, and the worker may notice that first.
+            # Losing the lease removes the checkpoint, which may be why the worker failed. If so, raise the real cause.
             choose_order()
             if isinstance(error, DamagedStore):
+                # A checkpoint that was deleted while being read is not evidence of a damaged store.
                 if self.data.find_checkpoint(request.epoch) is None:
                     raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch) from error
                 self.on_damage(error)

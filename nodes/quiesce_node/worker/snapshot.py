@@ -1,6 +1,8 @@
-"""Makes a snapshot: reads changed pages, uploads new content, and drafts the manifest.
+"""Builds a snapshot in the worker process: reads the changed pages, uploads new content, and drafts the manifest.
 
-The readers of the walk compress the segments. This process fills the packs in order, and threads upload them.
+`SnapshotBuilder.run` is the entry point. `CheckpointWalk` reads and compresses the segments, possibly in several reader
+processes. `SegmentPipeline` receives them in order, deduplicates them, and adds the new ones to packs, which
+`PackUploader` uploads in threads. `TableBuilder` records the location of every segment in the page table.
 """
 
 from __future__ import annotations
@@ -43,13 +45,10 @@ from quiesce_node.worker.reuse import ReusableContent, SegmentLocation
 from quiesce_node.worker.uploads import PackUploader
 from quiesce_node.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
 
-# Digest, number of records, raw length and checksum of a segment.
-_Content = tuple[bytes, int, int, bytes]
-
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """The parameters of a snapshot. `databases` is empty for all databases."""
+    """The parameters of a snapshot. An empty `databases` selects all databases."""
 
     snapshot_id: str
     cluster_id: str
@@ -60,7 +59,7 @@ class SnapshotRequest:
 
 
 class SnapshotBuilder:
-    """Makes one snapshot. `progress` is called after every page, and may raise an error to stop."""
+    """Builds one snapshot. `progress` is called after every page, and may raise an error to cancel."""
 
     def __init__(
         self,
@@ -86,11 +85,13 @@ class SnapshotBuilder:
         return self._walk.counts
 
     def run(self, request: SnapshotRequest, *, started_ms: int) -> Manifest:
-        """Upload everything except the manifest, and return its draft.
+        """Upload the packs, the page table and, for a snapshot of all databases, the users. Return the draft manifest.
+
+        The snapshot does not exist until the coordinator publishes that manifest.
 
         Raises:
             UnknownDatabase: a requested database does not exist.
-            DamagedStore: the checkpoint has another log position.
+            DamagedStore: the checkpoint is not at the requested log position.
             TooManyPages: the page table could become too large. Nothing was uploaded.
             RepositoryFull, RepositoryUnusable: the repository does not accept more data.
             DamagedObject: a pack that the snapshot needs is incomplete or missing.
@@ -100,21 +101,22 @@ class SnapshotBuilder:
         self._check_page_count(databases)
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
+
         pack_sizes = self._repository.list_pack_sizes()
         self._record_damage(table, pack_sizes, started_ms)
-        manifest = self._build_manifest(
-            request, databases, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
-        )
+        table_summary = TableSummary(table_digest, table_size, len(table.rows))
+        manifest = self._build_manifest(request, databases, table, table_summary, pack_sizes, started_ms)
+
         user_table = None
         if manifest.complete:
             user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
         return replace(manifest, user_table=user_table)
 
     def _check_page_count(self, databases: Sequence[Database]) -> None:
-        """Raise TooManyPages now, because `encode_table` would refuse the page table only after hours of uploads."""
+        """Raise TooManyPages early, because `encode_table` would reject the page table only after hours of uploads."""
         if self.counts.pages_total <= SNAPSHOT_PAGES:
             return
-        # That total includes the pages whose records were all deleted. They get no row in the table.
+        # That total includes pages whose records were all deleted. They get no row in the table, so count precisely.
         pages = 0
         for database in databases:
             for _ in self._source.iter_occupied_pages(database.id):
@@ -133,7 +135,11 @@ class SnapshotBuilder:
         return SourceState(self._source.level, self._source.next_database, unbuilt[:MAX_NAMED_INDEXES], len(unbuilt))
 
     def _upload_pages(self, databases: list[Database]) -> PageTable:
-        """Return the table of all pages. It names no pack in which this run has found damage."""
+        """Visit all pages, upload the new content, and return the page table.
+
+        A pass may discover that a pack of the base snapshot is damaged. If the resulting table references such a pack,
+        another pass uploads the affected pages again, and reuses everything else from the previous pass.
+        """
         parallel_uploads = get_link(self._repository.location).max_parallel_uploads
         while True:
             if self._last_table is not None:
@@ -147,21 +153,22 @@ class SnapshotBuilder:
             )
             try:
                 self._walk.visit_pages(databases, pipeline)
-                self._last_table = table = pipeline.finish()
+                table = pipeline.finish()
+                self._last_table = table
             finally:
                 pipeline.close()
+
             self.counts.bytes_downloaded = pipeline.bytes_downloaded
             self._reusable.exclude_packs(pipeline.damaged_packs)
             if pipeline.damaged_packs.keys().isdisjoint(table.packs):
                 return table
-            # The unchanged pages in these packs may be damaged, too.
             self._walk.restart(databases)
 
     def _store_pack(self, builder: PackBuilder) -> bytes:
-        """Store a pack, and return its digest. Several threads call this."""
+        """Upload a pack, update the progress counts, and return the pack's digest. Called from several threads."""
         with self._counts_lock:
             pages_done = self.counts.pages_done
-            # The count starts again if the pages are visited a second time.
+            # The difference can be negative, because the count restarts with each pass.
             page_count = max(pages_done - self._pages_done_at_last_pack, 0)
             self._pages_done_at_last_pack = pages_done
             self.counts.pages_in_flight += page_count
@@ -172,20 +179,20 @@ class SnapshotBuilder:
         return stored_pack.digest
 
     def _plan_signatures(self, databases: Sequence[Database]) -> SignatureFetcher | None:
-        """Return the source of the bases for one pass, or None if the pass must make no deltas."""
-        if (base := self._reusable.base) is None or not self._walk.trusts_stamps:
+        """Return a fetcher for the delta bases of all changed pages, or None if this pass must not create deltas."""
+        base = self._reusable.base
+        if base is None or not self._walk.trusts_stamps:
             return None
-        pages = {
-            (number, cluster, page): rows
-            for number, database in enumerate(databases)
-            for cluster, page, stamp in self._source.iter_page_stamps(database.id)
-            if (rows := base.find_outdated_rows(database.name, database.id, cluster, page, stamp))
-        }
-        return SignatureFetcher(base, pages)
+        outdated_rows = {}
+        for database_number, database in enumerate(databases):
+            for cluster, page, stamp in self._source.iter_page_stamps(database.id):
+                if rows := base.find_outdated_rows(database.name, database.id, cluster, page, stamp):
+                    outdated_rows[database_number, cluster, page] = rows
+        return SignatureFetcher(base, outdated_rows)
 
     def _record_damage(self, table: PageTable, pack_sizes: Mapping[str, int], now_ms: int) -> None:
-        """Write a note about the damaged packs of older snapshots, for the coordinator and for other writers."""
-        # If the table names such a pack, this run has stored the same bytes again.
+        """Write a marker that lists the damaged packs of older snapshots, for the coordinator and other writers."""
+        # If the new table references such a pack, this worker has replaced it by uploading the same bytes again.
         packs = self._reusable.list_damaged_packs(pack_sizes) - {pack.hex() for pack in table.packs}
         markers.add_damaged_objects(self._repository.objects, set(map(storage.format_pack_name, packs)), now_ms)
 
@@ -198,6 +205,8 @@ class SnapshotBuilder:
         pack_sizes: Mapping[str, int],
         started_ms: int,
     ) -> Manifest:
+        """Assemble the draft manifest from the page table and the counts. The end time and users are added later."""
+        # The base is the earlier snapshot whose unchanged pages were reused. Omit it if all pages had to be read again.
         base = self._reusable.base if self._walk.trusts_stamps else None
         counts = self.counts
         return Manifest(
@@ -240,15 +249,15 @@ class SnapshotBuilder:
         for pack in packs:
             if pack not in sizes:
                 raise self._repository.build_damage_error(
-                    storage.format_pack_name(pack), "it vanished while the snapshot was made"
+                    storage.format_pack_name(pack), "it vanished while the snapshot was being created"
                 )
         return [PackSummary(pack, sizes[pack]) for pack in packs]
 
 
 class SegmentPipeline:
-    """Takes segments in the order of the page table. Memory use is bounded.
+    """Deduplicates segments, passes the new ones to the uploader, and builds the page table, with bounded memory.
 
-    All methods may raise the errors of `uploader`.
+    Segments must arrive in page table order. Any method may raise an error from `uploader`.
     """
 
     def __init__(
@@ -265,93 +274,98 @@ class SegmentPipeline:
         self._uploader = uploader
         self._signatures = signatures
         self._table_builder = TableBuilder()
-        # New content of this run.
+        # The segments that this pass has stored, by digest.
         self._new_locations: dict[bytes, SegmentLocation] = {}
 
     @property
     def bytes_downloaded(self) -> int:
-        """Total bytes of packs that this run has fetched from the repository."""
+        """The number of bytes that this worker has downloaded from packs."""
         return self._reusable.bytes_downloaded
 
     @property
     def damaged_packs(self) -> Mapping[bytes, DamagedObject]:
-        """After `finish`: the errors of the packs in which a signature was damaged, by their digests."""
+        """Maps the digest of each pack with a damaged signature to the error. Complete only after `finish`."""
         return self._signatures.damaged_packs if self._signatures else {}
 
     def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
-        """Add a segment whose content has a place in a pack."""
-        content = (row.digest, row.records, row.raw_length, row.checksum)
-        self._table_builder.add_row((database, row.cluster, row.page), row.segment, content, row.stamp, location)
+        """Add a segment that is already in a pack to the page table."""
+        self._table_builder.add_row(database, row, location)
 
     def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
-        """Return the bases for the deltas of `page`, which is (database number, cluster, page)."""
+        """Return the delta bases for `page`, which is (database number, record cluster, page)."""
         return self._signatures.fetch_bases(page) if self._signatures else {}
 
     def encode_segment(self, row: SegmentRow, raw: bytes, base: SignedBase | None) -> EncodedSegment | None:
-        """Compress a segment, unless the base snapshot has its content."""
+        """Compress a segment, or return None if the base snapshot already contains it."""
         if self._reusable.base and self._reusable.base.find_segment(row.digest):
             return None
         return encode_segment(raw, row.digest, row.records, self._compression, base)
 
     def add_segment(self, row: SegmentRow, encoded: EncodedSegment | None) -> bool:
-        """Add a segment with the result of `encode_segment`. Return whether its content is new."""
+        """Add a segment, given the result of `encode_segment`. Store it if its content is new, and then return True."""
         location = self._new_locations.get(row.digest) or self._reusable.find_segment(row.digest)
         is_new = location is None
         if location is None:
             if encoded is None:
-                raise AssertionError("the base has changed during a pass")
-            location = self._new_locations[row.digest] = self._store_frame(row.digest, row.raw_length, encoded)
+                raise AssertionError("the base changed during a pass")
+            location = self._store_frame(row.digest, row.raw_length, encoded)
+            self._new_locations[row.digest] = location
         self.reuse_segment(row.database, row, location)
         return is_new
 
     def finish(self) -> PageTable:
-        """Return the page table after every pack that it refers to is stored."""
+        """Wait until all packs are uploaded, and return the page table."""
         return self._table_builder.build(self._databases, self._uploader.finish(), self._uploader.signatures)
 
     def close(self) -> None:
-        """Stop. A pack that is being uploaded is either stored completely or not at all."""
+        """Stop the downloads and uploads. A pack that is being uploaded is stored either completely or not at all."""
         if self._signatures:
             self._signatures.close()
         self._uploader.close()
 
     def _store_frame(self, digest: bytes, raw_length: int, encoded: EncodedSegment) -> SegmentLocation:
+        """Add a full frame or a delta to a pack, and return its location."""
         frame, base, signature = encoded
         if base is None:
             pack, offset = self._uploader.add_frame(digest, frame, raw_length, signature, is_delta=False)
             return SegmentLocation(pack, offset, len(frame))
+
         full = base.row.full_frame
         delta_id = compute_delta_id(full.digest, digest)
-        # A worker that died may have uploaded this delta.
+        # An interrupted attempt may already have uploaded this delta.
         if (location := self._reusable.find_segment(delta_id)) is None:
             pack, offset = self._uploader.add_frame(delta_id, frame, raw_length, is_delta=True)
             location = SegmentLocation(pack, offset, len(frame))
+        # The total size of a base's deltas determines when the segment is stored in full again.
         full = replace(full, delta_bytes=full.delta_bytes + len(frame))
         return location._replace(base=full, base_pack=base.pack, signature=base.row.signature)
 
 
 class TableBuilder:
-    """Rows must be added in the order of the table. Packs are numbered in the order of their first row.
+    """Builds a page table from rows, which must be added in table order.
 
-    So equal content in equal packs results in identical tables.
+    Packs are numbered in order of first use, so the same content in the same packs always produces an identical table.
     """
 
     def __init__(self) -> None:
         self._packs: dict[bytes | int, int] = {}
         self._rows: list[SegmentRow] = []
 
-    def add_row(
-        self,
-        page: tuple[int, int, int],
-        segment: int,
-        content: _Content,
-        stamp: int,
-        location: SegmentLocation,
-    ) -> None:
-        """Add a segment. `page` is (database number, cluster, page)."""
-        base = location.base and replace(location.base, pack=self._number_pack(location.base_pack))
-        location_fields = self._number_pack(location.pack), location.offset, location.stored_length
+    def add_row(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
+        """Add a copy of `row`, with its database number and its location in the new snapshot."""
+        base = location.base
+        if base is not None:
+            base = replace(base, pack=self._number_pack(location.base_pack))
         self._rows.append(
-            SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3], base, location.signature)
+            replace(
+                row,
+                database=database,
+                pack=self._number_pack(location.pack),
+                offset=location.offset,
+                stored_length=location.stored_length,
+                base=base,
+                signature=location.signature,
+            )
         )
 
     def _number_pack(self, pack: bytes | int) -> int:
@@ -363,18 +377,29 @@ class TableBuilder:
         uploaded_digests: Mapping[int, bytes],
         signatures: Mapping[bytes | int, Mapping[int, tuple[int, int]]],
     ) -> PageTable:
-        """Return the table. `uploaded_digests` and `signatures` are those of the packs of this run, by number."""
-        packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
-        numbers = {pack: number for number, pack in enumerate(dict.fromkeys(packs))}
-        extents = [signatures.get(pack, {}) for pack in self._packs]
-        rows = [replace(row, signature=extents[row.pack].get(row.offset, row.signature)) for row in self._rows]
-        if len(numbers) < len(packs):
-            # A new pack can equal one that has a base: another page may get the old content of a delta's page.
-            new_numbers = [numbers[pack] for pack in packs]
+        """Return the page table, filling in the details that are known only once the new packs are complete.
+
+        Args:
+            databases: the databases, in the order of their numbers in the rows.
+            uploaded_digests: maps the sequence number of each new pack to its digest.
+            signatures: for each new pack, maps a frame's offset to the (offset, length) of its signature.
+        """
+        signatures_by_pack = [signatures.get(pack, {}) for pack in self._packs]
+        rows = [
+            replace(row, signature=signatures_by_pack[row.pack].get(row.offset, row.signature)) for row in self._rows
+        ]
+
+        digests = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
+        unique_digests = list(dict.fromkeys(digests))
+        if len(unique_digests) < len(digests):
+            # List each pack only once. A new pack can be identical to the pack that stores a delta's base, if another
+            # page now has that base's content.
+            number_by_digest = {digest: number for number, digest in enumerate(unique_digests)}
+            new_numbers = [number_by_digest[digest] for digest in digests]
             rows = [_renumber_packs(row, new_numbers) for row in rows]
-        return PageTable([TableDatabase(database.name, database.id) for database in databases], list(numbers), rows)
+        return PageTable([TableDatabase(database.name, database.id) for database in databases], unique_digests, rows)
 
 
 def _renumber_packs(row: SegmentRow, new_numbers: Sequence[int]) -> SegmentRow:
-    base = row.base and replace(row.base, pack=new_numbers[row.base.pack])
+    base = None if row.base is None else replace(row.base, pack=new_numbers[row.base.pack])
     return replace(row, pack=new_numbers[row.pack], base=base)

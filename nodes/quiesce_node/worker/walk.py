@@ -1,9 +1,11 @@
-"""Goes through a checkpoint: visits every page in the order of the page table, and reads those that have changed.
+"""Walks a checkpoint in page table order, reads the pages that changed, and passes all segments to a `SegmentSink`.
 
-The result must match the rolling checksums of the checkpoint. If it does not, the base or a stamp may be wrong, so all
-records are read again without them. So a record that has changed on the disk never reaches a snapshot.
-`compute_content_id` and `compute_store_content_id` return the content id that a snapshot would have, and upload
-nothing.
+A page counts as unchanged if its stamp, the log index of its last change, matches the base snapshot. The result is
+verified against the checkpoint's "tallies": the record count and rolling checksum of each record cluster. A mismatch
+may be caused by a wrong stamp or base, so the walk then reads all records again without relying on either. If the
+mismatch persists, the walk fails, so a record that was corrupted on disk never ends up in a snapshot.
+
+`compute_content_id` and `compute_store_content_id` use the same walk to compute a content id without uploading.
 """
 
 from __future__ import annotations
@@ -45,11 +47,11 @@ from quiesce_node.worker.deltas import EncodedSegment, SignedBase, VersionReused
 from quiesce_node.worker.priority import yield_processor
 from quiesce_node.worker.reuse import BaseSnapshot, SegmentLocation
 
-# Each reader holds a segment in memory, and one process fills the packs for all of them.
+# Each reader process holds a segment in memory, and a single process fills the packs for all readers.
 _MAX_READERS = 8
-# A reader is at most so many pages ahead of the throttle. For fewer pages, it is not worth its start.
+# How many pages each reader may run ahead of the throttle. Starting a reader for fewer pages is not worthwhile.
 PAGES_PER_READER = 16
-# A row without its place in a pack, and the result of `SegmentSink.encode_segment`.
+# A page table row that has no pack location yet, and the result of `SegmentSink.encode_segment`.
 ReadSegment = tuple[SegmentRow, EncodedSegment | None]
 
 
@@ -61,16 +63,16 @@ class _PageTask(NamedTuple):
 
 
 class TallyMismatch(Exception):
-    """All records were read, and they do not match the checksums or counts of their store. The text says how."""
+    """The records do not match the store's checksums or counts, even after reading all of them."""
 
 
 @dataclass(slots=True)
 class SnapshotCounts:
-    """The progress of a snapshot. The names and meanings are those of SnapshotProgress and ContentIdProgress."""
+    """The progress of a snapshot. See the fields with the same names in SnapshotProgress and ContentIdProgress."""
 
     pages_total: int = 0
     pages_done: int = 0
-    # The part of `pages_done` whose packs are being uploaded.
+    # The pages in `pages_done` whose packs are still being uploaded.
     pages_in_flight: int = 0
     pages_reused: int = 0
     pages_matched: int = 0
@@ -85,14 +87,18 @@ class SnapshotCounts:
     diverged: bool = False
 
     def reset_pages(self) -> None:
-        """Count pages and records from 0, because the pages are visited again. The bytes keep adding up."""
-        self.pages_done = self.pages_reused = self.pages_matched = self.pages_uploaded = self.records = 0
+        """Reset the page and record counts for another pass. The byte counts keep accumulating."""
+        self.pages_done = 0
+        self.pages_reused = 0
+        self.pages_matched = 0
+        self.pages_uploaded = 0
+        self.records = 0
 
 
 class CheckpointWalk:
-    """One pass through a checkpoint. `progress` is called after every page, and may raise an error to stop.
+    """Visits the pages of a checkpoint. `progress` is called after every page, and may raise an error to cancel.
 
-    With several `cores` this process forks, so `source` must be read-only.
+    With more than one core, the walk forks reader processes, so `source` must be read-only.
     """
 
     def __init__(
@@ -110,23 +116,27 @@ class CheckpointWalk:
         self._progress = progress
         self._expected_tallies: Tallies = {}
         self.counts = SnapshotCounts()
-        # False: the records alone say which pages exist, and no page is taken from the base.
+        # If False, pages are found by scanning the records, and every page is read instead of taken from the base.
         self.trusts_stamps = True
-        # False: the pages with records are left out.
+        # If False, only the database definitions and the owner pages are visited.
         self.with_records = True
 
     def begin(self, log_position: ManifestPosition, database_names: tuple[str, ...]) -> list[Database]:
-        """Check the log position of the checkpoint, and return the databases to read; without names, all of them.
+        """Prepare the walk, and return the databases to read. An empty `database_names` selects all databases.
+
+        This checks the checkpoint's log position, loads the record counts and checksums ("tallies") that the result
+        must match, and counts the pages for progress reports.
 
         Raises:
-            UnknownDatabase: a named database does not exist.
-            DamagedStore: the checkpoint has another log position.
+            UnknownDatabase: a requested database does not exist.
+            DamagedStore: the checkpoint is not at `log_position`.
         """
         index, term = self._source.applied
         if (index, term) != (log_position.index, log_position.term):
-            expected_position = f"the log position {log_position.index}, {log_position.term}"
-            detail = f"it is at index {index}, term {term}, not at {expected_position}"
+            expected_position = f"index {log_position.index}, term {log_position.term}"
+            detail = f"it is at index {index}, term {term}, but should be at {expected_position}"
             raise DamagedStore(path="the checkpoint", detail=detail)
+
         databases = select_databases(self._source.list_databases(), database_names)
         self._expected_tallies = {
             (database.name, cluster): tally
@@ -139,14 +149,17 @@ class CheckpointWalk:
         return databases
 
     def build_checked_table(self, databases: Sequence[Database], build_table: Callable[[], PageTable]) -> PageTable:
-        """Return the result of `build_table` if it matches the store. Otherwise call it again, without base and stamps.
+        """Build a page table, and verify it against the store's record counts and rolling checksums.
+
+        An incremental pass relies on the page stamps and the base snapshot, either of which may be wrong. After a
+        mismatch, the table is therefore built once more, this time by reading every record.
 
         Args:
             databases: the result of `begin`.
-            build_table: calls `visit_pages`, and returns the table of the segments.
+            build_table: calls `visit_pages`, and returns the resulting page table.
 
         Raises:
-            TallyMismatch: the table does not match, although all records were read.
+            TallyMismatch: the table does not match, even though all records were read.
         """
         while True:
             try:
@@ -163,25 +176,31 @@ class CheckpointWalk:
             self.restart(databases)
 
     def restart(self, databases: Sequence[Database]) -> None:
-        """Count pages and records from 0, before another call of `visit_pages`."""
+        """Reset the progress counts before another call to `visit_pages`."""
         self.counts.reset_pages()
         self._count_pages(databases)
 
     def _count_pages(self, databases: Sequence[Database]) -> None:
-        self.counts.pages_total = len(databases) + sum(1 for database in databases for _ in self._iter_pages(database))
+        record_pages = sum(1 for database in databases for _ in self._iter_pages(database))
+        # Each database also has one page for its definition.
+        self.counts.pages_total = len(databases) + record_pages
         self._progress(self.counts)
 
     def _iter_pages(self, database: Database) -> Iterable[tuple[int, int, int]]:
+        """Return (record cluster, page, stamp) for each page of records that this pass must visit."""
         if not self.with_records:
             return ()
-        return (
-            self._source.iter_page_stamps(database.id)
-            if self.trusts_stamps
-            else self._source.iter_occupied_pages(database.id)
-        )
+        if self.trusts_stamps:
+            return self._source.iter_page_stamps(database.id)
+        return self._source.iter_occupied_pages(database.id)
 
     def visit_pages(self, databases: Sequence[Database], sink: SegmentSink) -> None:
-        """Pass every segment to `sink`. Raises the errors of `sink`, DamagedStore and PoolProcessFailed."""
+        """Pass every segment of the databases to `sink`, in page table order.
+
+        Forked reader processes read and encode the changed pages a bounded distance ahead. Their results are consumed
+        in order, so the packs do not depend on the number of readers. With one core or few pages, this process does
+        the reading itself. Raises DamagedStore, PoolProcessFailed, and any error from `sink`.
+        """
 
         def read_page(task: _PageTask) -> Iterator[ReadSegment]:
             database_number, cluster, page = task.page
@@ -190,24 +209,26 @@ class CheckpointWalk:
 
         cores = min(self._cores, _MAX_READERS, self.counts.pages_total // PAGES_PER_READER)
         reader_count = cores if cores > 1 else 0
-        # A fork lacks the other threads of the worker, so `read_page` must not use what they lock: the repository, the
-        # throttle and the daemon's pipes. Results are taken in order, so packs do not depend on the number of readers.
+        # A forked process does not inherit the worker's other threads, so `read_page` must not use anything that they
+        # might have locked: the repository, the throttle, or the pipes to the daemon.
         with closing(ProcessPool(read_page, reader_count, "fork")) as readers:
             pending: deque[Callable[[], None]] = deque()
             for add_to_sink in self._submit_pages(databases, sink, readers):
                 pending.append(add_to_sink)
                 if len(pending) > reader_count * PAGES_PER_READER:
-                    pending.popleft()()
+                    add_oldest_to_sink = pending.popleft()
+                    add_oldest_to_sink()
             for add_to_sink in pending:
                 add_to_sink()
 
     def _submit_pages(
         self, databases: Sequence[Database], sink: SegmentSink, readers: ProcessPool[_PageTask, ReadSegment]
     ) -> Iterator[Callable[[], None]]:
-        """Give the changed pages to the readers. For each page, yield a function that passes it to `sink`."""
+        """Submit the changed pages to the readers. For every page, yield a function that passes it to `sink`."""
         for database_number, database in enumerate(databases):
             yield partial(self._add_definition, database_number, database, sink)
-            # The owner pages come from these records on the disk. So their checksums must come from there, too.
+            # The owner pages of dictionary indexes are computed from the records on disk. Always read those record
+            # clusters, so that the checksums verify the same data.
             dictionary_clusters = self._source.list_dictionary_clusters(database)
             for cluster, page, stamp in self._iter_pages(database):
                 unchanged_segments = self._find_unchanged_segments(database, cluster, page, stamp)
@@ -215,10 +236,11 @@ class CheckpointWalk:
                     yield partial(self._reuse_page, database_number, unchanged_segments, sink)
                 else:
                     key = database_number, cluster, page
-                    yield partial(self._add_page, readers.submit(_PageTask(key, stamp, sink.fetch_bases(key))), sink)
+                    segments = readers.submit(_PageTask(key, stamp, sink.fetch_bases(key)))
+                    yield partial(self._add_page, segments, sink)
 
     def _add_definition(self, database_number: int, database: Database, sink: SegmentSink) -> None:
-        """Add the pages of a database that have no records."""
+        """Add a database's metadata pages: its definition, and the owner pages of its dictionary indexes."""
         task = _PageTask((database_number, DATABASE_PAGE, 0), stamp=0, bases={})
         self._add_page(_encode_page(task, encode_database_segments(database), sink), sink)
         for page, raw in self._source.iter_owner_pages(database, self._count_bytes_read):
@@ -244,21 +266,27 @@ class CheckpointWalk:
         for row, location in unchanged_segments:
             sink.reuse_segment(database_number, row, location)
             self.counts.records += row.records
-        self.counts.pages_reused += bool(unchanged_segments)
+        if unchanged_segments:
+            self.counts.pages_reused += 1
         self._report_page_done()
 
     def _add_page(self, segments: Iterable[ReadSegment], sink: SegmentSink) -> None:
-        matched_segments = uploaded_segments = 0
+        """Pass a page that was read to `sink`. It counts as uploaded if any segment is new, and else as matched."""
+        has_segments = False
+        has_new_segments = False
         for row, encoded in segments:
             self._throttle.consume(row.raw_length)
-            is_new = sink.add_segment(row, encoded)
-            uploaded_segments += is_new
-            matched_segments += not is_new
+            has_segments = True
+            if sink.add_segment(row, encoded):
+                has_new_segments = True
             self.counts.records += row.records
             self.counts.bytes_read += row.raw_length
+
         self.counts.bytes_downloaded = sink.bytes_downloaded
-        self.counts.pages_uploaded += bool(uploaded_segments)
-        self.counts.pages_matched += bool(matched_segments and not uploaded_segments)
+        if has_new_segments:
+            self.counts.pages_uploaded += 1
+        elif has_segments:
+            self.counts.pages_matched += 1
         self._report_page_done()
 
     def _report_page_done(self) -> None:
@@ -267,18 +295,35 @@ class CheckpointWalk:
 
 
 def _encode_page(task: _PageTask, segments: Iterable[tuple[bytes, int]], sink: SegmentSink) -> Iterator[ReadSegment]:
-    """Do all work that needs the raw bytes, so that these never leave a reader."""
-    _, cluster, page = task.page
+    """Hash and compress a page's segments, given as (raw bytes, record count). Yield each with its page table row.
+
+    This does all the work that needs the raw bytes, so they never have to leave the reader process. The sink fills in
+    each row's pack location later.
+    """
+    database_number, cluster, page = task.page
     for segment, (raw, records) in enumerate(segments):
         yield_processor(len(raw))
         checksum = b"" if cluster == DATABASE_PAGE else segment_checksum(page, raw)
-        row = SegmentRow(*task.page, segment, compute_digest(raw), records, len(raw), 0, 0, 0, task.stamp, checksum)
+        row = SegmentRow(
+            database=database_number,
+            cluster=cluster,
+            page=page,
+            segment=segment,
+            digest=compute_digest(raw),
+            records=records,
+            raw_length=len(raw),
+            pack=0,
+            offset=0,
+            stored_length=0,
+            stamp=task.stamp,
+            checksum=checksum,
+        )
         yield row, sink.encode_segment(row, raw, task.bases.get(segment))
         yield_processor(len(raw))
 
 
 def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[Database]:
-    """Return the databases with these names, or all, sorted by name.
+    """Return the databases with the given names, sorted by name. An empty `names` selects all databases.
 
     Raises:
         UnknownDatabase: a database does not exist.
@@ -291,11 +336,11 @@ def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[
 
 
 def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, database_names: tuple[str, ...]) -> str:
-    """Read all records of the named databases, or of all if there are no names. Return their content id.
+    """Read all records in the given databases, or in all databases if none are given, and return their content id.
 
     Raises:
-        UnknownDatabase: a named database does not exist.
-        DamagedStore: the checkpoint is damaged, or has another log position.
+        UnknownDatabase: a requested database does not exist.
+        DamagedStore: the checkpoint is damaged, or is not at `log_position`.
         TallyMismatch: the records do not match their checksums or counts.
     """
     walk.trusts_stamps = False
@@ -306,7 +351,7 @@ def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, dat
 def compute_store_content_id(
     source: SnapshotSource, progress: Callable[[SnapshotCounts], None] = lambda _: None
 ) -> str:
-    """Return the content id of the result of `compute_store_table`."""
+    """Return the content id that a snapshot of all databases in a store would have."""
     return compute_table_content_id(compute_store_table(source, progress))
 
 
@@ -317,9 +362,9 @@ def compute_store_table(
     *,
     with_records: bool = True,
 ) -> PageTable:
-    """Return the digests that a snapshot of the named databases, or of all, would have.
+    """Return the page table, without pack locations, that a snapshot of the given databases (default: all) would have.
 
-    Without `with_records`, the table has only the definitions and the owner pages.
+    If `with_records` is false, the table covers only the definitions and the owner pages.
     """
     walk = CheckpointWalk(source, None, Throttle(0), progress)
     walk.with_records = with_records
@@ -333,7 +378,7 @@ def _build_digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> 
 
 
 class DigestSink:
-    """Collects the data of each segment that the content id and the tallies depend on."""
+    """A `SegmentSink` that stores nothing. It only collects the rows needed for the content id and the tallies."""
 
     bytes_downloaded = 0
 
@@ -349,7 +394,7 @@ class DigestSink:
         return {}
 
     def encode_segment(self, _row: SegmentRow, _raw: bytes, _base: SignedBase | None) -> None:
-        """Encode nothing."""
+        """Skip compression, because nothing is stored."""
 
     def add_segment(self, row: SegmentRow, _encoded: EncodedSegment | None) -> bool:
         """Add a segment that was read."""
@@ -358,7 +403,7 @@ class DigestSink:
 
 
 class SnapshotSource(Protocol):
-    """Implemented by `quiesce_node.store.CheckpointReader`."""
+    """Read access to the store that is being walked. Implemented by `quiesce_node.store.CheckpointReader`."""
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -366,32 +411,32 @@ class SnapshotSource(Protocol):
 
     @property
     def level(self) -> int:
-        """The level of the cluster."""
+        """The cluster level."""
 
     @property
     def next_database(self) -> int:
-        """The lowest id that no database has ever had."""
+        """The next database id to be allocated."""
 
     def list_accounts(self) -> list[Account]:
         """Return the accounts of all users."""
 
     def list_databases(self) -> list[Database]:
-        """Return the databases, without `system`."""
+        """Return all databases except `system`."""
 
     def list_dictionary_clusters(self, database: Database) -> set[int]:
         """Return the record clusters from whose records the owner pages are computed."""
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterable[tuple[int, bytes]]:
-        """Yield (page number, bytes) of the owner pages. `on_read` gets numbers of bytes that were read for them."""
+        """Yield (page number, bytes) for each owner page. `on_read` receives the size of each read in bytes."""
 
     def read_tallies(self, database: Database) -> dict[int, RecordTally]:
-        """Return count and rolling checksum of each record cluster."""
+        """Return the record count and rolling checksum of each record cluster."""
 
     def iter_occupied_pages(self, database_id: int) -> Iterable[tuple[int, int, int]]:
-        """Yield (cluster, page, stamp) of every page that has records, in order, even if it has no stamp."""
+        """Yield (cluster, page, stamp) for every non-empty page, in order, even if its stamp is missing."""
 
     def iter_page_stamps(self, database_id: int) -> Iterable[tuple[int, int, int]]:
-        """Yield (cluster, page, stamp) of every page that was ever written, in order."""
+        """Yield (cluster, page, stamp) for every page that was ever written, in order."""
 
     def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterable[tuple[bytes, int]]:
         """Yield the segments of a page as (bytes, number of records)."""
@@ -408,10 +453,10 @@ class SegmentSink(Protocol):
         """Receive an unchanged segment of the base."""
 
     def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
-        """Return the bases for the deltas of a page, by the number of their segment."""
+        """Return a page's delta bases by segment number."""
 
     def encode_segment(self, row: SegmentRow, raw: bytes, base: SignedBase | None) -> EncodedSegment | None:
-        """Return the second argument for `add_segment`. It may run in a reader, so it must only compute."""
+        """Encode a segment for `add_segment`. This may run in a reader process, so it must have no side effects."""
 
     def add_segment(self, row: SegmentRow, encoded: EncodedSegment | None) -> bool:
         """Receive a segment that was read. Return whether its content is new."""

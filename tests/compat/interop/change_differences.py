@@ -55,7 +55,7 @@ from tests.compat.interop.sql_differences import (
 # Each name is the first cell of a row in docs/sql.md.
 OWN_CHANGES = "links and subqueries in an UPDATE or DELETE of several records"
 NEW_RECORDS = "a document with a class, or in a collection, in a field without a property"
-SINGLE_ITEMS = "a single value other than a text for a list or set property"
+SINGLE_ITEMS = "a single value other than a string for a list or set property"
 ITEM_TYPES = "`SET map.key = …` and `SET list[0] = …` on a property with a linked type"
 PATH_INCREMENTS = "`+=` and `-=` on a path, such as `map.key`"
 REPEATED_ITEMS = "`REMOVE list = [a, b]`"

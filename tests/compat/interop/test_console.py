@@ -23,7 +23,7 @@ _OF_NO_ORDER = re.compile(r"\b(out|in|both|outE|inE|bothE)\(|neighbours\.")
 
 
 @pytest.mark.timeout(600)
-async def test_statements_give_the_rows_of_the_real_engine(engine: OrientDbEngine, tmp_path: Path) -> None:
+async def test_statements_return_the_same_rows_as_orientdb(engine: OrientDbEngine, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", size=1) as cluster, engine.database("world") as world:
         engine.import_file(world, WORLD, "-preserveRids=true")
         async with AsyncClient(cluster.addresses, timeout=30) as client:

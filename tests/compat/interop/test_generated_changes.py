@@ -143,7 +143,7 @@ def test_generated_changes_are_right_or_refused(pair: DatabasePair) -> None:
 
 
 @pytest.mark.promise("P18")
-def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
+def test_metadata_matches_orientdb(pair: DatabasePair) -> None:
     pair.run_on_engine(UPSERT_INDEX)
     classes = "(SELECT expand(classes) FROM metadata:schema)"
     properties = f"(SELECT expand(properties) FROM {classes} WHERE name IN ['T', 'Address'])"

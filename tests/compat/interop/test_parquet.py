@@ -137,7 +137,7 @@ def list_sums(schema: Schema, class_name: str, engine: Engine) -> Iterator[tuple
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("database", [*IMPORTS, "every"])
-def test_engine_gives_the_counts_and_sums_of_our_sql(cluster: Cluster, reader: Engine, database: str) -> None:
+def test_parquet_readers_match_sql_counts_and_sums(cluster: Cluster, reader: Engine, database: str) -> None:
     export: Path = cluster.directory / database
     datasets = json.loads((export / "_manifest.json").read_text())["datasets"]
     assert [dataset for dataset in datasets if dataset["unfit_values"]] == []

@@ -187,8 +187,8 @@ def test_rolling_restart_fails_no_write(box: Box) -> None:
         follow_guide(box, "Upgrade", replacements={"NEW": tag})
 
 
-def test_upgrade_refuses_what_cannot_change(box: Box) -> None:
-    with pytest.raises(CommandFailed, match="has the name `shop`"):
+def test_upgrade_refuses_changes_to_immutable_values(box: Box) -> None:
+    with pytest.raises(CommandFailed, match="is named `shop`"):
         box.run(f"{UPGRADE} --set clusterName=other")
     with pytest.raises(CommandFailed, match="--cascade=orphan"):
         box.run(f"{UPGRADE} --set storage=70Gi")
@@ -200,7 +200,7 @@ def test_upgrade_refuses_what_cannot_change(box: Box) -> None:
         box.run(f"kubectl delete statefulset quiesce --cascade=orphan; {UPGRADE}")
 
 
-def test_five_nodes_shrink_only_on_purpose(box: Box) -> None:
+def test_accidental_scale_down_is_refused(box: Box) -> None:
     small_revision = json.loads(box.run("helm status quiesce --output json"))["version"]
     with check_writes(box):
         follow_guide(box, "From 3 to 5 nodes")

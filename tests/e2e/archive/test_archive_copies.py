@@ -9,6 +9,7 @@ import pytest
 
 from dev.harness.s3_server import LOCKED_BUCKET
 from dev.harness.waiting import until
+from quiesce.errors import DamagedObject
 from quiesce_core.base.paths import build_past_address, normalize_utc_time
 from tests.support.e2e.production import NAME, POLICY, open_empty_site, turn_on_in_production, wait_for_site_archive
 
@@ -54,7 +55,7 @@ def test_the_second_site_has_all_changes_and_repairs_the_first(tmp_path: Path) -
             s3.delete_object(Bucket=LOCKED_BUCKET, Key=name)
         assert "after the restart" not in read_notes(site.repository)
         assert "after the restart" in read_notes(build_past_address(site.repository, before))
-        assert site.try_run("repository", "check", site.repository, **key).code == 8
+        assert site.try_run("repository", "check", site.repository, **key).code == DamagedObject.exit_code
         site.run("repository", "repair", site.repository, "--from", site.offsite, **key)
         for repository in (site.repository, site.offsite):
             assert "change files" in site.run("repository", "check", repository, "--read-data", "100%", **key)

@@ -1,4 +1,4 @@
-"""No writer stops the archive or moves a recovery point. If the archiver fails, the status helps."""
+"""No client write can stall the archive or move a recovery point. The status explains archiver failures."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_status_has_the_cause_of_an_unexpected_failure(cluster: Cluster) -> None
     wait_until_restorable(cluster)
 
 
-def test_repository_without_a_free_byte_is_pruned(cluster: Cluster) -> None:
+def test_completely_full_repository_can_be_pruned(cluster: Cluster) -> None:
     # Otherwise the other databases would share the pack of `bulk`, and keep it.
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
     with cluster.client() as client:

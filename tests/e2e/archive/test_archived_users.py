@@ -37,7 +37,7 @@ NEW_PASSWORD = "battery staple"
 
 @dataclass(frozen=True)
 class Source:
-    """The running cluster. Its users have changed after its only snapshot. `tokens` are by what has happened."""
+    """The running cluster. Its users changed after its only snapshot. `tokens` is keyed by the kind of change."""
 
     cluster: Cluster
     tokens: dict[str, str]

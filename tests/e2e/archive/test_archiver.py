@@ -1,4 +1,4 @@
-"""Continuous backup in real coordinators: on and off, a repository that is away, a salvage."""
+"""Continuous backup in real coordinators: enabling and disabling it, a repository outage, and a salvage."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _NUMBERS = itertools.count(1_000)
 
 @pytest.fixture(params=[1])
 def archived(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """One node with a small change log, and so many coordinators."""
+    """One node with a small change log, and `request.param` coordinators."""
     options = STABLE_LEADER | {"change-log-limit": "1MiB"}
     with Cluster(tmp_path, size=1, coordinators=request.param, metrics=True, node_options=options) as cluster:
         with cluster.client() as client:

@@ -26,7 +26,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.window import compute_window
 from tests.support.cleanup import call_after_test
-from tests.support.e2e.production import has_window
+from tests.support.e2e.production import has_copy_window, has_window
 from tests.support.e2e.shop import Shop, open_shop
 
 pytestmark = pytest.mark.timeout(400)
@@ -57,7 +57,7 @@ def flip_bit(path: Path) -> None:
 
 
 def find_change_file(repository: Path, tag: str) -> Path:
-    """Return the first file that names a tag."""
+    """Return the first change file that contains a tag."""
     [timeline] = compute_window(open_repository(repository)).timelines.values()
     files = timeline.archive.read_files(timeline.outline.numbers)
     number = next(file.header.number for file in files if f"tag_{tag}".encode() in b"".join(file.decode_messages()))
@@ -71,7 +71,7 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     def set_clocks(error_s: int) -> None:
         (tmp_path / "next").write_text(str(error_s))
         (tmp_path / "next").replace(tmp_path / "clock")
-        # Tokens have the time, so this process needs the same clock.
+        # Tokens contain timestamps, so this process needs the same clock.
         monkeypatch.setattr(time, "time_ns", lambda: time.clock_gettime_ns(time.CLOCK_REALTIME) + error_s * 10**9)
         monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
         # The nodes compare their clocks only now and then.
@@ -98,7 +98,10 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     assert shop.read_tags("--at", before, "--repository", shop.address) == "a"
     for wrong_time in (during, after):
         refused(
-            answer := shop.restore("--at", wrong_time), reasons.outside_recovery_window, "clocks", "Give a position"
+            answer := shop.restore("--at", wrong_time),
+            reasons.outside_recovery_window,
+            "clocks",
+            "Specify a log position",
         )
     earlier, later = (
         shop.read_tags("--at", position, "--repository", shop.address)
@@ -166,7 +169,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
 
 
 @pytest.mark.promise("P19", fault="objects are lost or damaged in both copies")
-def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path: Path) -> None:
+def test_copy_repairs_itself_and_damage_affects_only_dependent_restores(tmp_path: Path) -> None:
     first = tmp_path / "repository"
     offsite = tmp_path / "offsite"
     with open_shop(tmp_path, repositories=["offsite"], coordinator_options={"scrub-period": "4s"}) as shop:
@@ -175,7 +178,7 @@ def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path:
         shop.back_up()
         for tag in "bc":
             shop.insert(tag)
-        shop.wait_for_status(lambda status: has_window(copy := status["archive"]["copies"][0]) and not copy["lag_ms"])
+        shop.wait_for_status(lambda status: has_copy_window(status) and not status["archive"]["copies"][0]["lag_ms"])
         missing = [find_change_file(offsite, "b"), min(offsite.glob("tables/*/*"))]
         flipped = [find_change_file(offsite, "c"), min(offsite.glob("packs/*/*")), max(offsite.glob("snapshots/*"))]
         contents = {path: path.read_bytes() for path in missing + flipped}
@@ -219,9 +222,7 @@ def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path:
 
 @pytest.mark.parametrize("coordinator_survives", [False, True])
 @pytest.mark.promise("P17", fault="all disks are set back")
-def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
-    tmp_path: Path, coordinator_survives: bool
-) -> None:
+def test_rolled_back_disks_stop_backups_until_the_loss_is_accepted(tmp_path: Path, coordinator_survives: bool) -> None:
     with open_shop(tmp_path) as shop:
         cluster = shop.cluster
         node = shop.cluster.nodes[1]
@@ -255,7 +256,7 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
         shop.wait_for_conditions("error archive-diverged")
         assert shop.read_tags("--at", "end", "--repository", shop.address) == "ab"
         shop.run("snapshots", "accept-loss", "--yes")
-        status = shop.wait_for_status(lambda status: status["archive"]["earlier"] and has_window(status["archive"]))
+        status = shop.wait_for_status(lambda status: has_window(status["archive"]) and status["archive"]["earlier"])
         shop.insert("y")
         shop.wait_for_conditions()
         assert (shop.read_tags("--at", "end"), shop.read_tags("--at", lost_time)) == ("xy", "a")

@@ -286,16 +286,17 @@ def test_haproxy_limits_the_connections_of_one_address(cluster: Cluster, haproxy
         return sum(int(row["stot"]) for row in haproxy.servers().values())
 
     haproxy.wait_until_up(set(cluster.members))
+    limit = 200  # connections per source address, from haproxy.cfg
     before = count_connections()
     with contextlib.ExitStack() as stack:
         connect = partial(socket.create_connection, split_address(haproxy.address), 30, ("127.0.0.9", 0))
-        for _ in range(200):
+        for _ in range(limit):
             stack.enter_context(connect())
-        until(lambda: count_connections() == before + 200, 30, "the nodes have the stranger's connections")
+        until(lambda: count_connections() == before + limit, 30, "the nodes accept the connections")
         for _ in range(50):
             with contextlib.suppress(ConnectionError), connect() as refused:
                 assert refused.recv(1) == b""
-        assert count_connections() == before + 200
+        assert count_connections() == before + limit
         plain_reads(stack, haproxy.address, {})()
 
 

@@ -16,17 +16,17 @@ from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving, wait_until_d
 from tests.support.e2e.people import make_database
 
 LEASE_S = 6.0
-# A replica serves again at most so many seconds after the end of its lease.
+# A replica serves again within this many seconds after its lease expires.
 BACK_S = 10.0
 # A backup waits for the content id of a dead node for a quarter of `stall-timeout`.
 OPTIONS = {"lease": f"{LEASE_S:g}s", "stall-timeout": "20s"}
-# Each test fills an empty one. In the usual one, most pages are there already.
+# Each test needs an empty repository for a slow backup, because the default one already contains most pages.
 REPOSITORIES = [f"empty-{number}" for number in range(7)]
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster with some records. Each test leaves it whole."""
+    """A cluster with some records. Each test leaves all of its nodes running."""
     directory = tmp_path_factory.mktemp("cluster")
     with (
         set_variables(**{KEEP_PRIORITY_VARIABLE: "1"}),
@@ -53,7 +53,7 @@ def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -
     until(serving(cluster, job.backup.node_id), LEASE_S + BACK_S, "the replica serves again by itself")
     cluster.coordinator.start()
     last = backup.end(90)
-    assert last.id == job.id, "the same job goes on, under the eyes of who watched it"
+    assert last.id == job.id, "the same job continues, and its client still follows it"
     assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last
     assert last.backup.epoch > job.backup.epoch
     assert Backup(cluster).end().state == jobs_pb2.JOB_STATE_SUCCEEDED

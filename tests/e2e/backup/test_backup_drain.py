@@ -1,4 +1,4 @@
-"""A backup while clients read and write: what is seen of it, who else may have one, and how it is called off."""
+"""Backups under client load: the drain, the choice of replica, concurrent requests, and cancellation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         wait_until_drainable(running)
         yield running
     for daemon in (*running.nodes.values(), running.coordinator):
-        # gRPC's own words when it holds a fork up, and the daemon with it.
+        # gRPC logs this when it delays a fork, which blocks the daemon.
         assert "fork() handlers" not in daemon.log.read_text(errors="replace")
 
 
@@ -95,7 +95,7 @@ def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluste
     third = Backup(cluster, node_id=leader).end()
     assert third.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert third.backup.node_id == leader
-    assert any(event.step == "leadership" or "leads" in event.text for event in third.events)
+    assert any(event.step == "leadership" or "is the leader" in event.text for event in third.events)
 
 
 def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
@@ -124,9 +124,9 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
 
 
 def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Cluster) -> None:
-    # Empty: in the usual one, most pages are there already.
+    # Use an empty repository, because the default one already contains most pages.
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
-        # It would take hours.
+        # At this rate, the backup would take hours.
         first = Backup(cluster, rate_limit=1_000, repository="fresh", lease=6)
         job = first.wait_for("snapshot")
         began = time.monotonic()
@@ -134,7 +134,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         second.end()
         assert isinstance(second.error, LeaseInUse)
         assert second.error.fields["job_id"] == job.id
-        assert first.is_alive(), "it was to be refused at once, not after the first one"
+        assert first.is_alive(), "the second backup must be refused immediately"
         # The backup takes longer than a lease without renewal.
         until(lambda: time.monotonic() - began > 7, 10, "more than a lease")
         assert first.is_alive()

@@ -20,7 +20,7 @@ from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import Backup, read_until
 from tests.support.e2e.people import DATABASE, Writer, check_all, contents, make_database, person
 
-# 5 MB of records: two seconds and more at the limit below.
+# 5 MB of records: a backup takes over two seconds at LIMIT bytes per second.
 RECORDS = 2_400
 RECORD_BYTES = 2_000
 LIMIT = 2_000_000
@@ -94,7 +94,7 @@ def test_node_reports_client_latency(cluster: Cluster) -> None:
         writes = dict.fromkeys(cluster.members, 0)
         reads = dict.fromkeys(cluster.members, 0)
 
-        def told() -> bool:
+        def has_enough_calls() -> bool:
             for node, known in since.items():
                 answer = daemon.get_client_latency(node, since=known)
                 assert answer.second >= known
@@ -104,9 +104,9 @@ def test_node_reports_client_latency(cluster: Cluster) -> None:
                 assert len(answer.writes.upper_us) == len(answer.writes.calls)
             return sum(writes.values()) > 50 and sum(reads.values()) > 50
 
-        until(told, 60, "the nodes tell of fifty writes and reads")
+        until(has_enough_calls, 60, "the nodes report fifty writes and reads")
         if cluster.leader() == leader:
-            # A follower refuses writes, and refusals are none.
+            # A follower refuses writes, and refused calls are not counted.
             assert [writes[node] for node in cluster.members if node != leader] == [0, 0]
 
 

@@ -1,4 +1,4 @@
-"""A call to the coordinator names a bucket that is away. A command repeats the call, and says what it waits for."""
+"""During a bucket outage, coordinator calls fail with the cause. Commands retry, and print why they are waiting."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from quiesce.errors import RepositoryUnreachable
 from tests.support.repository.timeouts import set_store_timeouts
 
 
-def test_calls_fail_and_commands_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_api_calls_fail_and_commands_retry_during_bucket_outage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     set_store_timeouts(monkeypatch, outage_s=600, short_outage_s=0.5, max_pause_s=0.5)
     (tmp_path / "s3").mkdir()
     with running_s3(tmp_path / "s3") as s3, running_proxy(s3.endpoint) as proxy:

@@ -1,4 +1,4 @@
-"""P8 on real processes: a snapshot counts as good when it was restored and checked, and nothing is left of that."""
+"""P8 on real processes: a drill verifies a snapshot by restoring and checking it, and then cleans up."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def verified_ms(cluster: Cluster, snapshot_id: str) -> int:
 
 
 def outcome_of(cluster: Cluster, drill_id: str) -> str:
-    """Return what a drill has come to, as far as a coordinator that was just started can tell."""
+    """Return the state of a drill, or an empty string if the restarted coordinator cannot report it yet."""
     answer = jobs(cluster, "list", "--kind=drill", "--output", "json")
     assert answer.code in (0, Unavailable.exit_code), answer.error
     found = json.loads(answer.output)["jobs"] if answer.code == 0 else []
@@ -197,7 +197,7 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
     assert left_on_disk(cluster)
     assert processes_of(cluster.directory / "spool")
     cluster.coordinator.kill()
-    # Before anybody has cleaned up: the system ends it.
+    # No cleanup has run yet, so the operating system must stop the drill's node.
     until(lambda: not processes_of(cluster.directory / "spool"), 10, "the node has gone with its coordinator")
     assert left_on_disk(cluster), "the drill had ended before: the test shows nothing"
     cluster.coordinator.start()

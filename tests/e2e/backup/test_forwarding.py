@@ -89,7 +89,7 @@ def wait_for_percentage(cluster: Cluster, address: str) -> Job:
     return job
 
 
-def test_same_line_works_on_both_coordinators_with_the_rights_of_the_caller(cluster: Cluster) -> None:
+def test_both_coordinators_accept_a_call_and_check_the_callers_rights(cluster: Cluster) -> None:
     allowed = create_token(cluster, "cron", "backup")
     refused = create_token(cluster, "watcher", "monitor")
     job_ids = []

@@ -17,7 +17,7 @@ from quiesce_node.store.store import StoreFileSystem, find_current_directory
 
 
 def advance_log_time(cluster: Cluster, days: int) -> None:
-    """Leave the only node of a cluster as a clock would that was ahead for a moment."""
+    """Advance the log time of a single-node cluster, as if its clock had briefly been ahead."""
     cluster.nodes[1].stop()
     directory = find_current_directory(cluster.data(1) / "store", StoreFileSystem())
     assert directory is not None

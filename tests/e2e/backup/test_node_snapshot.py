@@ -44,7 +44,7 @@ async def nodes(cluster):
         yield nodes
 
 
-async def filled(nodes, name):
+async def create_filled_database(nodes, name):
     leader = nodes[await leader_of(nodes)]
     await typed(leader.databases.Create(databases_pb2.CreateDatabaseRequest(name=name), timeout=10))
     blobs = [records_pb2.Create(cluster=3, kind=records_pb2.RECORD_KIND_BLOB, body=body) for body in BODIES]
@@ -52,7 +52,7 @@ async def filled(nodes, name):
     await typed(leader.records.Write(records_pb2.WriteRequest(database=name, operations=operations), timeout=10))
 
 
-async def marked(nodes):
+async def drain_and_checkpoint(nodes):
     """Drain a follower, and make a checkpoint there. Return the leader, the id of the follower, and the epoch."""
     leader = nodes[await leader_of(nodes)]
     out_id = next(node_id for node_id, node in nodes.items() if node is not leader)
@@ -73,14 +73,14 @@ def alive(pids):
     return [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
 
-async def nobody(pids):
+async def wait_for_exit(pids):
     async def gone():
         return None if alive(pids) else True
 
     await async_until(gone, 10, f"the end of {pids}")
 
 
-async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
+async def start_slow_snapshot(cluster, nodes, out_id, epoch, snapshot_id):
     """Start a snapshot that would take hours; return the call and the worker's process ids."""
 
     def list_started_workers():
@@ -98,30 +98,30 @@ async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
 
 
 async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, nodes):
-    await filled(nodes, "ends")
-    leader, out_id, epoch = await marked(nodes)
+    await create_filled_database(nodes, "ends")
+    leader, out_id, epoch = await drain_and_checkpoint(nodes)
 
-    call, reading, workers = await slowly(cluster, nodes, out_id, epoch, "cancelled")
+    call, reading, workers = await start_slow_snapshot(cluster, nodes, out_id, epoch, "cancelled")
     call.cancel()
-    await nobody(workers)
+    await wait_for_exit(workers)
     await asyncio.wait([reading])
 
-    _, reading, workers = await slowly(cluster, nodes, out_id, epoch, "superseded")
-    _, second, others = await slowly(cluster, nodes, out_id, epoch, "superseding")
+    _, reading, workers = await start_slow_snapshot(cluster, nodes, out_id, epoch, "superseded")
+    _, second, others = await start_slow_snapshot(cluster, nodes, out_id, epoch, "superseding")
     with raises_error(reasons.snapshot_worker_failed, match="replaced this one"):
         await reading
-    await nobody(workers)
+    await wait_for_exit(workers)
 
     await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
     with pytest.raises(LeaseLost):
         await second
-    await nobody(others)
+    await wait_for_exit(others)
     await nodes[out_id].is_in(SERVING)
 
-    leader, out_id, epoch = await marked(nodes)
-    _, reading, workers = await slowly(cluster, nodes, out_id, epoch, "orphaned")
+    leader, out_id, epoch = await drain_and_checkpoint(nodes)
+    _, reading, workers = await start_slow_snapshot(cluster, nodes, out_id, epoch, "orphaned")
     cluster.nodes[out_id].kill()
-    await nobody(workers)
+    await wait_for_exit(workers)
     await asyncio.wait([reading])
     cluster.nodes[out_id].start()
     # The checkpoint and the lease still exist. So the backup can continue.
@@ -143,8 +143,8 @@ async def restore_node(node, restore):
 
 
 async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp_path):
-    await filled(nodes, "moved")
-    leader, out_id, epoch = await marked(nodes)
+    await create_filled_database(nodes, "moved")
+    leader, out_id, epoch = await drain_and_checkpoint(nodes)
     reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))
     manifest = decode_manifest(reports[-1].manifest_draft)
     open_repository(cluster.repository).publish_manifest(manifest)
@@ -172,7 +172,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
                 assert [record.body for message in messages for record in message.records] == BODIES
                 with raises_error(reasons.not_awaiting_restore):
                     await collected(node.restore.Restore(restore, timeout=10))
-            # Started again with the same words it is a node like any other.
+            # After a restart with the same arguments, the node serves instead of awaiting another restore.
             restored.nodes[1].kill()
             restored.nodes[1].start()
             await new[1].is_in(SERVING)

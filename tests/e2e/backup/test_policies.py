@@ -1,4 +1,4 @@
-"""Policies on real processes: runs by hand and by the clock, and coordinators that die in between."""
+"""Policies on real processes: manual and scheduled runs, and coordinator crashes."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def shown(cluster: Cluster, name: str) -> dict[str, Any]:
 
 
 def succeeded(cluster: Cluster, name: str) -> bool:
-    """Say whether a run has succeeded, as far as a coordinator that was just started can tell."""
+    """Return whether a policy run succeeded. False while the restarted coordinator is unavailable."""
     answer = policies(cluster, "show", name, "--output", "json")
     assert answer.code in (0, Unavailable.exit_code), answer.error
     return answer.code == 0 and bool(json.loads(answer.output)["last_success_ms"])
 
 
 def copied(cluster: Cluster, name: str) -> bool:
-    """Return whether all snapshots of a policy are copied, as `succeeded`."""
+    """Return whether all snapshots of a policy are copied. False while the coordinator is unavailable."""
     answer = policies(cluster, "show", name, "--output", "json")
     assert answer.code in (0, Unavailable.exit_code), answer.error
     return answer.code == 0 and not any(one["behind"] for one in json.loads(answer.output)["copies"])
@@ -114,7 +114,7 @@ def test_scheduler_starts_runs_missed_during_coordinator_downtime(cluster: Clust
 def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -> None:
     with cluster.client() as client:
         expected = contents(client)
-    # Empty: in the usual one the pages are there already. At this pace the snapshot takes seconds.
+    # With an empty repository and this rate limit, the snapshot takes several seconds.
     slowly = ("--rate-limit", "30k", "--repository", "fresh", "--copy-to", "offsite")
     created = policies(cluster, "create", "daily", "--cron", "0 3 29 2 *", "--retry-pause", "1s", *slowly)
     assert created.code == 0, created.error

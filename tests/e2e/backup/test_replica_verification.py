@@ -93,7 +93,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     cluster.nodes[out].kill()
     cluster.nodes[out].start()
 
-    # It would take hours: the end of the lease ends it.
+    # At this rate the computation would take hours. Releasing the lease must abort it.
     leader = cluster.leader()
     slow = checkpoints_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
     answers = daemon.compute_content_id(leader, slow)
@@ -132,7 +132,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     assert json.loads(preview.output)["node_id"] == chosen
     answer, second = backup(cluster)
     assert answer.failure is reasons.nodes_diverged, answer.error
-    assert f"node {chosen} had different data" in answer.error
+    assert f"the data on node {chosen} is damaged or differs" in answer.error
     assert second["backup"]["diverged_nodes"] == [chosen]
     assert second["backup"]["node_id"] not in (0, chosen)
     assert any("quiesce nodes check" in event["text"] for event in second["events"])
@@ -173,7 +173,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
-    until(lambda: health(cluster) == reasons.not_serving.exit_code, 30, "the health that says so")
+    until(lambda: health(cluster) == reasons.not_serving.exit_code, 30, "the health check reflects it")
 
     # If no other node may be used, there is no snapshot.
     before = len(repository.list_snapshots())
@@ -182,7 +182,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     assert f"node {chosen} has diverged" in answer.error
     assert len(repository.list_snapshots()) == before
 
-    # The byte is as it was: the node attests the same as the others, and all is well.
+    # With the byte restored, the node agrees with the others again and returns to service.
     flip_silently(cluster, chosen, database_id, people[7])
     until(lambda: refuses_reads(cluster, chosen), 30, "the node is back")
     with cluster.client() as client:
@@ -195,7 +195,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     assert answer.code == 0, answer.error
     cluster.wait_until_serving()
     until(lambda: shown_as_diverged(cluster, chosen) == 0, 30, "the metric that clears it")
-    until(lambda: health(cluster) == 0, 30, "the health that says so")
+    until(lambda: health(cluster) == 0, 30, "the health check reflects it")
 
     cluster.stop()
     target = tmp_path / "restored"

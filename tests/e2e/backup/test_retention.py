@@ -176,7 +176,7 @@ def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
         write(cluster, 30_000 + number, 1)
         run(cluster, "daily")
     command(cluster, "policies", "delete", "daily", "--yes")
-    # The same name: it owns what the one before it has left.
+    # A new policy with the same name inherits the snapshots of the deleted one.
     command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY, "--keep-last", "1")
     kill = threading.Timer(0.6, cluster.coordinator.kill)
     kill.start()

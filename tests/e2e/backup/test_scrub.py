@@ -11,6 +11,7 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import Client, reasons
+from quiesce.errors import DamagedStore
 from quiesce.records import update
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_coordinator.health.conditions import ConditionKind
@@ -26,7 +27,7 @@ def count_workers(cluster: Cluster) -> int:
     logs = "".join(node.log.read_text() for node in cluster.nodes.values())
     # On a busy machine, a node replaces a starved worker. The two count as one.
     return sum(
-        logs.count(f"{name} worker started") - logs.count(f"{name} worker gets almost no processor time")
+        logs.count(f"{name} worker started") - logs.count(f"{name} worker is starved of CPU time")
         for name in ("snapshot", "verification")
     )
 
@@ -52,7 +53,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
         flip_silently(cluster, 1, client.raw.get_definition(DATABASE).id, people[7])
         lead(cluster, client, 1)
         cluster.grow(3, client)
-        assert "checkpoint made" in cluster.nodes[1].log.read_text(), "node 3 has copied the store of node 1"
+        assert "checkpoint created" in cluster.nodes[1].log.read_text(), "node 3 has copied the store of node 1"
         reconnect_coordinator(cluster)
 
         # The page has no write. So the damaged replica takes it from the base, and the others start no worker.
@@ -108,7 +109,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         query = ("console", "--at", "end", "--repository", str(cluster.repository), "--database", DATABASE)
         shown = quiesce(*query, script=f"SELECT FROM [{people[7]}, {people[8]}]")
         assert (shown.code, "Qerson" in shown.output, "seen" in shown.output) == (0, False, True), shown.error
-        assert backup(cluster, "--node", "2")[0].code == 8
+        assert backup(cluster, "--node", "2")[0].code == DamagedStore.exit_code
         answer, job = backup(cluster)
         assert (answer.failure, job["backup"]["node_id"]) == (reasons.nodes_diverged, 1), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)

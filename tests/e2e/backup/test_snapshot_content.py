@@ -1,4 +1,4 @@
-"""P1, P6, P7: what a snapshot holds, wherever it comes from, and what the next one costs."""
+"""P1, P6, P7: snapshots restore exactly, are identical across replicas, and upload only changed pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of `make lint` notices changes of the protocol that would break generated clients or older daemons."""
+"""`make lint` detects protocol changes that would break generated clients or older daemons."""
 
 import json
 import shutil

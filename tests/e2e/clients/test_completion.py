@@ -1,4 +1,4 @@
-"""Tab in real shells: names and ids come from the cluster, and a cluster that does not answer is no error."""
+"""Tab completion in real shells: names and ids come from the cluster, and an unreachable cluster prints no error."""
 
 from __future__ import annotations
 
@@ -108,6 +108,6 @@ def test_fish_shows_names_and_whole_descriptions(cluster: Cluster, tmp_path: Pat
 
 
 def test_tab_is_silent_without_a_cluster(shell: Shell) -> None:
-    # `!` comes when the completion has ended, with nothing before it but the bell.
+    # The shell echoes `!` after the completion finishes. Only a bell character may precede it.
     shell.type("quiesce databases --cluster 127.0.0.1:9 show pet\t!")
     assert "pet!" in shell.expect("!").replace("\a", "")

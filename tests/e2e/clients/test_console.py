@@ -65,7 +65,7 @@ def test_script_runs_to_completion(cluster: Cluster, tmp_path: Path) -> None:
         {"name": 'Cleo; the "third"', "knows": [], "seen": None},
     ]
     for script_text in ("LIST CLASSES\nINFO CLASS Person", "INFO", "LIST DATABASES; LIST INDEXES\nLIST CLUSTERS"):
-        assert "Person" in run(cluster, "--database", "graph", script=script_text) or "graph" in script_text
+        assert "Person" in run(cluster, "--database", "graph", script=script_text)
     assert "is consistent: 4 records, 4 links" in run(cluster, "--database", "graph", "-c", "CHECK DATABASE")
     assert "+ FETCH FROM INDEX Person.name" in run(
         cluster, "--database", "graph", "-c", "EXPLAIN SELECT FROM Person WHERE name = 'Ada'"
@@ -121,9 +121,9 @@ def test_check_reports_inconsistencies(cluster: Cluster) -> None:
     answer = console(cluster, "--database", "bad", "-c", "CHECK DATABASE")
     assert answer.failure is reasons.check_failed
     for problem in (
-        "#7:0: `in` leads to #6:1, which does not exist",
-        "#7:1: its end #6:0 does not name the edge",
-        "#7:1: the edge of class `Knows` has no link `in`",
+        "#7:0: `in` points to #6:1, which does not exist",
+        "#7:1: vertex #6:0 does not link back to this edge",
+        "#7:1: the edge of class `Knows` has no `in` link",
         "Problems: 3",
     ):
         assert problem in answer.error
@@ -137,10 +137,10 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     with ExportReader(target) as reader:
         assert reader is not None
     answer = console(cluster, "--database", "people", "-c", f"IMPORT DATABASE {target}")
-    assert (answer.failure, "holds records" in answer.error) == (reasons.database_not_empty, True)
+    assert (answer.failure, "already contains records" in answer.error) == (reasons.database_not_empty, True)
     run(cluster, "-c", f"CREATE DATABASE copy; IMPORT DATABASE {target}")
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 2000}]
-    # In OrientDB's spelling; and once more beside the first, with other ids.
+    # Merge a second copy, using OrientDB's option syntax. Its records get new ids.
     again = f"DROP INDEX Person.number; IMPORT DATABASE {target} -merge=true -includeIndexDefinitions=false"
     run(cluster, "--database", "copy", "-c", again)
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 4000}]
@@ -162,11 +162,11 @@ def test_backup_runs_from_console(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("statement", "error", "words"),
     [
-        ("SELECT FORM Person", errors.InvalidStatement, "Line 1, column 13: found `Person`"),
-        ("SELECT name\n  FROM Person WHERE a ==", errors.InvalidStatement, "Line 2, column 25: found `the end`"),
+        ("SELECT FORM Person", errors.InvalidStatement, "line 1, column 13: found `Person`"),
+        ("SELECT name\n  FROM Person WHERE a ==", errors.InvalidStatement, "line 2, column 25: found `the end`"),
         ("MATCH {as: a} RETURN a", errors.StatementNotSupported, "MATCH is not supported"),
         ("SELECT shortestPath(1) FROM V", errors.StatementNotSupported, "shortestPath()"),
-        ("RESTORE DATABASE", errors.InvalidRequest, "name of a file"),
+        ("RESTORE DATABASE", errors.InvalidRequest, "requires a file name"),
         ("SELECT FROM Ghost", errors.UnknownClass, "Ghost"),
         ("USE atlantis", errors.UnknownDatabase, "atlantis"),
         ("SELECT 1 / 0", errors.UnfitValue, "1 / 0"),
@@ -181,7 +181,7 @@ def test_invalid_statements_report_errors(cluster: Cluster, statement: str, erro
     answer = console(cluster, "--database", "people", "-c", f"{statement}; CREATE CLASS Never")
     assert answer.failure is error, answer.error
     assert words in answer.error
-    # The first that fails ends the script.
+    # The script stops at the first failed statement.
     with cluster.client() as client:
         assert "Never" not in [definition.name for definition in client.raw.get_definition("people").classes]
 
@@ -212,32 +212,32 @@ def test_connect_goes_to_the_address_that_it_names(cluster: Cluster) -> None:
     assert done.code == 0, done.error
     assert f"Current database is: people (cluster {one})" in done.output
     assert "only: people" in done.output
-    assert "`quiesce users login` logs in" in done.error
+    assert "to log in, run `quiesce users login`" in done.error
 
 
 def test_syntax_error_names_its_position_in_script(cluster: Cluster) -> None:
     script = "LIST DATABASES;\n\n  /* a\n comment */ SELECT 1 AS x; SELECT FROM\n V WHERE (a = ;\n"
     answer = console(cluster, "--database", "people", script=script)
     assert answer.failure is errors.InvalidStatement
-    assert "Line 5, column 14" in answer.error
+    assert "line 5, column 14" in answer.error
 
 
 def test_ctrl_c_cancels_statement_and_reports_its_effect(cluster: Cluster) -> None:
-    # A failing wait between transactions would show nothing: there are enough of them to be interrupted in the midst.
+    # Enough statements that the script is still running when the signal arrives.
     statements = "; ".join(["UPDATE Person SET seen = true"] * 200)
     process = subprocess.Popen(
         command(cluster, "--database", "people", "--yes", "-c", statements), cwd=ROOT, text=True,
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
     )  # fmt: skip
     assert process.stdout
-    # The first has gone through.
+    # Wait until the first statement has finished.
     assert "Updated record(s) '2000'" in process.stdout.readline()
     process.send_signal(signal.SIGINT)
     _, said = process.communicate(timeout=60)
     assert "Traceback" not in said
     assert process.returncode in (130, errors.PartlyApplied.exit_code), said
     if process.returncode != 130:
-        assert re.search(r"\d+ records are changed", said)
+        assert re.search(r"records changed: \d+", said)
 
 
 def test_interactive_prompt_runs_statements(cluster: Cluster, tmp_path: Path) -> None:

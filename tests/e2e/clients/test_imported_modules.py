@@ -1,4 +1,4 @@
-"""Imports are most of the time of a short command. These tests count them, because times vary too much for CI."""
+"""Imports dominate the run time of short commands. These tests count modules, because timing is too noisy for CI."""
 
 import json
 import os

@@ -50,7 +50,7 @@ def test_data_frame_survives_a_round_trip(environment: dict[str, str]) -> None:
     assert output.split() == ["station", "celsius", "Bergen", "4.5", "Oslo", "-1.5"]
 
 
-def test_graph_is_loaded_from_csv_files_again_and_again(environment: dict[str, str]) -> None:
+def test_loading_graph_from_csv_files_is_repeatable(environment: dict[str, str]) -> None:
     for _ in range(2):
         assert run_example("load_graph.py", environment).splitlines() == [
             "Loaded 4 airports and 6 routes.",

@@ -21,7 +21,7 @@ from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.usefixtures("fixed_window")]
-# A scan needs two messages for so many accounts.
+# Enough accounts that a scan needs two messages.
 ACCOUNTS = 3_000
 TOTAL = 3_000_000
 # 32 MB: many messages of a scan, so the node is still sending after the first row.
@@ -32,7 +32,7 @@ LAST = "SELECT FROM Person ORDER BY number DESC LIMIT 1"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # Every query needs the only place for a scan. So a query that leaves its view open blocks all later ones.
+    # Each node has a single scan slot, so a query that leaves its view open blocks all later ones.
     # On a busy machine, three queries read all rows within the grace period only if it is longer than usual.
     options = {"max-scans": "1", "drain-grace": "10s"}
     with Cluster(tmp_path_factory.mktemp("queries"), node_options=options) as running:
@@ -50,7 +50,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 class Accounts(threading.Thread):
-    """Moves amounts between accounts all the time. Together they always have TOTAL."""
+    """Continuously transfers money between accounts. The balances always add up to TOTAL."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(daemon=True)
@@ -123,7 +123,7 @@ async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
     async with AsyncClient(cluster.addresses) as client:
         bank = client.database("bank")
         for _ in range(6):
-            # Given up after a row, and cancelled before the first one.
+            # Abandon one query after its first row, and cancel another before its first row.
             rows = bank.query("SELECT FROM Person")
             assert (await anext(rows))["number"] == 0
             await rows.aclose()
@@ -139,7 +139,7 @@ async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
 def test_a_query_survives_the_drain_of_its_node(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client() as client:
-        # Each node has one place, so each of them has one of these queries.
+        # Each node has a single scan slot, so each node runs one of these queries.
         queries = [client.database("bank").query("SELECT number FROM Person") for _ in cluster.members]
         first = [next(rows)["number"] for rows in queries]
         lease = client.admin.acquire_lease(node, "test", "a query runs", 30)
@@ -234,7 +234,7 @@ def test_slow_query_continues_and_stalled_query_ends(tmp_path: Path) -> None:
         assert count == PEOPLE
         rows = bank.query("SELECT FROM Person")
         next(rows)
-        # This query waits for the only place for a scan, until the node has ended the other one.
+        # This query waits for the only scan slot, until the node aborts the stalled query.
         assert next(bank.query("SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
         assert is_error(rest(rows), reasons.scan_stalled)
 

@@ -177,7 +177,7 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
         status.get_by_text(re.compile("^Writes took .* ms")).wait_for()
         status.locator(".chart canvas").wait_for()
         open_view("Nodes")
-        status.get_by_text("All 3 nodes serve clients").wait_for()
+        status.get_by_text("All 3 nodes are serving clients").wait_for()
     open_view("Data")
     status.get_by_role("link", name="Person").click()
     status.get_by_role("cell", name="Ada", exact=True).wait_for()
@@ -204,7 +204,7 @@ def query(page: Page, text: str) -> None:
     page.keyboard.press("Control+Enter")
 
 
-def test_a_query_leads_to_a_record_that_can_be_changed(page: Page, cluster: Cluster) -> None:
+def test_studio_edits_record_from_query_result(page: Page, cluster: Cluster) -> None:
     query(page, "SELECT FROM Person ORDER BY name")
     page.get_by_role("link", name=re.compile(r"^#\d+:0$")).first.click()
     name = page.locator("textarea").first
@@ -235,7 +235,7 @@ def test_the_schema_is_shown(page: Page, studio_address: str) -> None:
     page.get_by_role("cell", name="Knows", exact=True).first.wait_for()
 
 
-def test_the_graph_grows_by_the_neighbours_of_a_vertex(page: Page, studio_address: str) -> None:
+def test_studio_graph_expands_neighbours_of_vertex(page: Page, studio_address: str) -> None:
     page.goto(f"{studio_address}/studio/index.html#/database/shop/graph")
     # Studio fails if a query is faster than its own start.
     page.locator(".graph-container svg").wait_for()

@@ -64,7 +64,7 @@ def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client
     assert (count_records(client, "V"), count_records(client, "E")) == (2, 1)
 
 
-def test_a_transaction_does_not_commit_to_another_database_of_its_name(client: Client) -> None:
+def test_transaction_does_not_commit_to_recreated_database(client: Client) -> None:
     graph = client.database("graph")
 
     def overwrite_after_replacement() -> None:
@@ -81,7 +81,7 @@ def test_a_transaction_does_not_commit_to_another_database_of_its_name(client: C
     assert [row["name"] for row in graph.query("SELECT FROM V")] == ["new"]
 
 
-def test_the_console_follows_the_name_unless_it_has_variables(cluster: Cluster, client: Client) -> None:
+def test_console_uses_recreated_database_unless_it_has_variables(cluster: Cluster, client: Client) -> None:
     console = ConsoleSession(client, cluster.addresses, "", database="graph")
 
     def run_and_replace_database(text: str) -> None:

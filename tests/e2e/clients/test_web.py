@@ -188,7 +188,7 @@ def test_a_batch_with_a_transaction_is_applied_completely_or_not_at_all(web: Web
     status, content = web.ask("POST", "/batch/shop", {"transaction": True, "operations": changes})
     assert (status, "OConcurrentModification" in content["errors"][0]["content"]) == (409, True)
     assert [row["name"] for row in web.rows("SELECT name FROM Person ORDER BY name")] == ["Ada", "Bob"]
-    # Without Ada, because the end of the edge changes her too.
+    # Leave out Ada's update, because deleting the edge also modifies her record.
     changes = [changes[0], operation("d", {"@rid": bob["@rid"]})]
     assert web.ask("POST", "/batch/shop", {"transaction": True, "operations": changes}) == (200, {"result": []})
     assert web.rows("SELECT name, out().size() AS n FROM Person ORDER BY name") == [
@@ -198,7 +198,7 @@ def test_a_batch_with_a_transaction_is_applied_completely_or_not_at_all(web: Web
     assert web.rows("SELECT FROM Knows") == []
 
 
-def test_a_user_has_its_own_rights(web: Web) -> None:
+def test_http_requests_use_rights_of_caller(web: Web) -> None:
     bob = f"Basic {base64.b64encode(b'bob:battery staple').decode()}"
     assert web.ask("POST", SQL, "SELECT count(*) AS n FROM Person", Authorization=bob)[0] == 200
     assert web.ask("POST", SQL, "INSERT INTO Person SET name = 'no'", Authorization=bob)[0] == 401
@@ -255,7 +255,7 @@ def test_an_import_fills_an_empty_database(web: Web) -> None:
     assert web.ask("POST", "/database/orders/plocal")[0] == 200
     broken = web.ask("POST", "/import/orders", export[: len(export) // 2])
     assert broken[0] == 400
-    assert "The body of the request ends too early" in broken[1]["errors"][0]["content"]
+    assert "The request body is truncated" in broken[1]["errors"][0]["content"]
     assert web.ask("POST", "/import/orders", export)[0] == 200
     classes = {one["name"]: one["records"] for one in web.ask("GET", "/database/orders")[1]["classes"]}
     assert classes["OUser"] == 4

@@ -82,7 +82,7 @@ def test_node_with_lost_directory_is_not_treated_as_new(cluster: Cluster) -> Non
 
 @pytest.mark.long
 def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: Cluster) -> None:
-    """As in etcd-io/etcd#12227, where two empty members began anew and the third one's data went."""
+    """As in etcd-io/etcd#12227, where two empty members formed a new cluster and the third member's data was lost."""
     cluster.start()
     with cluster.client() as client:
         make_database(client, 10)

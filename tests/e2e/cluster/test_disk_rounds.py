@@ -1,4 +1,4 @@
-"""A full disk is no dead end: backups work, nodes start, and a drop brings writes back.
+"""A cluster can recover from full disks: backups work, nodes start, and writes resume after data is dropped.
 
 DISK_ROUNDS sets how often a new cluster is filled. The rounds differ in disk, reserve and size of the writes.
 """

@@ -1,4 +1,4 @@
-"""A node whose disk fails or returns other bytes ends, and a slow one is avoided. No acknowledged write is lost."""
+"""Nodes with failing, corrupt or slow disks exit, repair themselves or are avoided. No acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
-@pytest.mark.parametrize(("fault", "verdict"), [("delay", "is slow"), ("hang", "hangs")])
+@pytest.mark.parametrize(("fault", "verdict"), [("delay", "is slow"), ("hang", "is not responding")])
 def test_leader_with_slow_disk_is_named_and_avoided(
     tmp_path: Path, shim: Path, monkeypatch: pytest.MonkeyPatch, fault: str, verdict: str
 ) -> None:

@@ -95,7 +95,7 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
         cluster.wait_until_serving()
         advanced(writers)
 
-        # The leader: another takes over.
+        # When the leader's disk is full, another node takes over.
         leader = cluster.leader()
         fill(cluster, leader, leave=RESERVE // 2 + 8 * MEBIBYTE)
         until(lambda: cluster.leader() not in (0, leader), 30, "a node with room leads")
@@ -109,7 +109,7 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
         cluster.nodes[down].kill()
 
         def answer() -> str:
-            # A client of its own each time: after a lost answer, a client settles that write before it sends another.
+            # Use a new client each time: after a lost response, a client resolves that write before sending another.
             try:
                 with cluster.client(timeout_s=2) as other:
                     other.database(DATABASE).write([create(person(1), class_name="Person")])
@@ -144,13 +144,13 @@ def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluste
     writers = hammer(people, 3)
     advanced(writers)
     node = cluster.followers()[0]
-    # Faster than any look: not a byte is left when the next entry comes.
+    # Fill the disk completely, so that the next log entry can arrive before the next free space check.
     fill(cluster, node, leave=0)
     daemon = cluster.nodes[node]
     until(lambda: daemon.exit_code is not None or "disk full" in daemon.tail(200), 30, "the node notices")
     if daemon.exit_code is not None:
         assert daemon.failure is reasons.no_space_on_device, daemon.tail()
-        assert "waits until there is enough free space" in daemon.tail()
+        assert "wait for more free space" in daemon.tail()
     daemon.kill()
     # Without its ballast file, it has nothing to remove.
     (cluster.data(node) / "ballast").unlink(missing_ok=True)

@@ -53,7 +53,7 @@ def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Pat
         assert found["number"] == 7
 
         # Half of the writers' records have this value.
-        with pytest.raises(DuplicateKey, match=r"Key true of the unique index `Person\.seen`"):
+        with pytest.raises(DuplicateKey, match=r"Duplicate key true in unique index `Person\.seen`"):
             database.command("CREATE INDEX Person.seen UNIQUE METADATA {ignoreNullValues: true}")
         assert {index.name for index in client.raw.get_definition(DATABASE).indexes} == {"Person.number", "Person.name"}
 

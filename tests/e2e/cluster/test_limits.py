@@ -1,4 +1,4 @@
-"""Real nodes by gRPC alone: exactly once through everything, reads by index, and what overload is answered with."""
+"""Raw gRPC calls to real nodes: exactly-once writes despite failures, reads at a log index, and overload errors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, 
 
 SERVING = node_pb2.SERVING_STATE_SERVING
 STALE = records_pb2.READ_CONSISTENCY_STALE
-# What one caller gets of three.
+# One caller may use two of the node's three scan slots.
 SCANS = 2
 
 
@@ -86,7 +86,7 @@ async def test_write_is_applied_once_across_leader_change_and_full_restart(nodes
     assert await write(nodes, request) == first
     for node in nodes.values():
         await node.is_in(SERVING, within_s=60)
-    # Its answer has arrived: it is forgotten then, and still not applied again.
+    # Once the client acknowledges the result, the cluster discards it, but still does not apply the write again.
     acknowledged = write_request(b"twice", session_id=opened.session_id, sequence=2, acknowledged_through=1)
     await write(nodes, acknowledged)
     error = await refusal(nodes[await leader_of(nodes)].records.Write(request, timeout=10))

@@ -33,12 +33,12 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def stored(client: Client, number: int) -> int:
-    """Return how many orders have a number."""
+    """Return the number of orders whose field `n` equals `number`."""
     return sum(order["n"] == number for order in client.database(SHOP).scan(class_name="Order"))
 
 
 def arrive_late(cluster: Cluster, request: records_pb2.WriteRequest) -> None:
-    """Have a copy of a request arrive that was on its way all the time."""
+    """Send a duplicate of a request to the leader, as if the network had delayed it."""
 
     async def send() -> None:
         async with RawNode(cluster.members[cluster.leader()]) as leader:
@@ -64,7 +64,7 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster, monkeypa
             leader = cluster.nodes[cluster.leader()]
             sent.clear()
             leader.pause()
-            # An older write stays open, so that the cluster has to keep what it knows of the numbers after it.
+            # Keep an older write pending, so that the cluster must retain the outcomes of later sequence numbers.
             older = other.submit(client.database(SHOP).write, [create({"n": -number}, class_name="Order")], timeout=30)
             until(lambda: sent, 10, "the older write has its number", 0.001)
             operations = [create({"n": number}, class_name="Order")]
@@ -87,7 +87,7 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster, monkeypa
 
 
 @pytest.mark.long
-def test_a_write_whose_token_expires_is_not_denied(cluster: Cluster) -> None:
+def test_applied_write_is_not_reported_as_unapplied_when_token_expires(cluster: Cluster) -> None:
     followers = [cluster.nodes[node] for node in cluster.followers()]
     with cluster.client() as admin, ThreadPoolExecutor(1) as other:
         admin.users.create("writer", roles=["writer"])

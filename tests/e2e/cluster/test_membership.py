@@ -1,4 +1,4 @@
-"""Members come and go while clients work: nothing that was acknowledged is lost, and who is gone stays gone."""
+"""Membership changes under load: no acknowledged write is lost, and a removed node cannot rejoin."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def test_every_node_is_replaced_one_by_one_under_writers(tmp_path: Path) -> None
         writers = hammer(client, count=2)
         lost = cluster.followers()[0]
         leader = cluster.leader()
-        # Its machine burns down: another one takes its place under another id.
+        # A follower's machine is lost. A new node with a different id replaces it.
         cluster.nodes[lost].kill()
         shutil.rmtree(cluster.data(lost))
         cluster.grow(4, client)
         client.admin.remove_node(lost)
         del cluster.nodes[lost], cluster.members[lost]
-        # The leader hands leadership on before it goes, and goes for good.
+        # The leader transfers leadership before it is removed, and cannot rejoin afterwards.
         cluster.grow(5, client)
         gone = cluster.nodes[leader]
         assert cluster.shrink(leader, client) is reasons.node_removed

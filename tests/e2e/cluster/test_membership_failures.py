@@ -1,4 +1,4 @@
-"""Changes of members that are wrong, or that are interrupted."""
+"""Invalid and interrupted membership changes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_invalid_membership_changes_are_refused(cluster: Cluster) -> None:
     refused(nodes(cluster, "remove", "9", "--yes"), reasons.unknown_node, "9")
     refused(nodes(cluster, "address", "9=127.0.0.1:9"), reasons.unknown_node, "9")
     refused(nodes(cluster, "address", f"2={first}"), reasons.membership_change_refused, first)
-    refused(nodes(cluster, "address", "2=127.0.0.1:9"), reasons.membership_change_refused, "does not answer")
+    refused(nodes(cluster, "address", "2=127.0.0.1:9"), reasons.membership_change_refused, "is unreachable")
     assert nodes(cluster, "add", "4").code == 2
     assert members(cluster) == before
 
@@ -55,9 +55,9 @@ def test_cluster_is_limited_to_nine_nodes(cluster: Cluster) -> None:
     with cluster.client() as client:
         for node in more:
             client.admin.add_node(node, f"127.0.0.1:{node}")
-        refused(nodes(cluster, "add", "17=127.0.0.1:17"), reasons.membership_change_refused, "9 nodes at most")
+        refused(nodes(cluster, "add", "17=127.0.0.1:17"), reasons.membership_change_refused, "at most 9 nodes")
         # The new nodes do not run. This blocks nothing, and they cannot get a vote.
-        refused(nodes(cluster, "promote", "11"), reasons.membership_change_refused, "node 11 does not answer")
+        refused(nodes(cluster, "promote", "11"), reasons.membership_change_refused, "node 11 is not responding")
         for node in more:
             client.admin.remove_node(node)
     refused(nodes(cluster, "add", "11=127.0.0.1:11"), reasons.node_id_taken, "removed")
@@ -74,7 +74,7 @@ def test_join_with_wrong_address_or_removed_id_is_refused(cluster: Cluster) -> N
         client.admin.add_node(4, "127.0.0.1:9")
         joiner.start()
         assert joiner.wait_for_failure() is errors.InvalidConfiguration
-        assert f"it is 127.0.0.1:{port}, but node 4 was added at 127.0.0.1:9" in joiner.tail()
+        assert f"the value is 127.0.0.1:{port}, but node 4 was added at 127.0.0.1:9" in joiner.tail()
         client.admin.remove_node(4)
     joiner.start()
     assert joiner.wait_for_failure() is reasons.node_removed
@@ -92,7 +92,7 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
         with raises_error(reasons.membership_change_refused):
             client.admin.remove_node(other, force=True)
     answer = nodes(cluster, "remove", str(other), "--yes", "--force")
-    refused(answer, reasons.membership_change_refused, f"do not answer: {lost}")
+    refused(answer, reasons.membership_change_refused, f"are not responding: {lost}")
     assert members(cluster) == before
     # Its directory is lost: it has forgotten for whom it voted, and must not come back under its id.
     kept = cluster.data(lost).rename(cluster.directory / "kept")
@@ -111,12 +111,14 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
 def test_a_running_node_that_the_cluster_needs_is_removed_only_by_force(cluster: Cluster) -> None:
     before = members(cluster)
     for node in (cluster.followers()[0], cluster.leader()):
-        refused(nodes(cluster, "remove", str(node)), reasons.confirmation_required, "None of them may fail")
-        refused(nodes(cluster, "remove", str(node), "--yes"), reasons.membership_change_refused, f"node {node} runs")
+        refused(nodes(cluster, "remove", str(node)), reasons.confirmation_required, "tolerate 0 failures")
+        refused(
+            nodes(cluster, "remove", str(node), "--yes"), reasons.membership_change_refused, f"node {node} is running"
+        )
     assert members(cluster) == before
 
 
-def test_node_removed_while_offline(cluster: Cluster) -> None:
+def test_node_removed_while_offline_exits_without_disrupting_leader(cluster: Cluster) -> None:
     gone = cluster.followers()[0]
     cluster.nodes[gone].kill()
     daemon = cluster.nodes.pop(gone)
@@ -129,7 +131,7 @@ def test_node_removed_while_offline(cluster: Cluster) -> None:
             daemon.start()
             assert daemon.wait_for_failure() is reasons.node_removed
             assert json.loads((cluster.data(gone) / "identity.json").read_text())["removed"] is True
-        # It has asked for votes in vain. The leader and the term are the same.
+        # The removed node's vote requests changed neither the leader nor the term.
         assert (client.admin.members().leader_id, client.admin.status(leader).term) == (leader, term)
 
 
@@ -140,7 +142,7 @@ def test_node_killed_while_joining_resumes(tmp_path: Path) -> None:
         make_database(client, people=20_000)
         daemon = cluster.joiner(2)
         client.admin.add_node(2, cluster.members[2])
-        # A second to come up; then it joins, receives, installs.
+        # Startup takes about a second. These delays aim at the join, the state transfer and its installation.
         for moment in (0.6, 0.8, 1.0, 1.2, 1.5, 2.0):
             daemon.start()
             time.sleep(moment)
@@ -165,7 +167,7 @@ def _serves(cluster: Cluster, node: int, client: Client) -> bool:
 @pytest.mark.long
 @pytest.mark.timeout(240)
 def test_nodes_change_addresses(tmp_path: Path) -> None:
-    """All at once while the cluster is down; then one alone."""
+    """First all nodes move while the cluster is down. Then a single node moves."""
     with Cluster(tmp_path) as cluster:
         with cluster.client() as client:
             make_database(client, people=10)
@@ -184,7 +186,7 @@ def test_nodes_change_addresses(tmp_path: Path) -> None:
             with cluster.client(timeout_s=30) as client:
                 until(lambda: members(cluster)[0] == cluster.members, 30, "the new addresses are written down")
                 assert len(contents(client)) == 10
-        # Said again it is no news: what the cluster says counts.
+        # On a restart with an unchanged configuration, the address stored in the cluster takes precedence.
         with cluster.client() as client:
             client.admin.change_node_address(3, cluster.members[3].replace("127.0.0.1", "localhost"))
         cluster.nodes[3].stop()

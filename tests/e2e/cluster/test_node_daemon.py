@@ -199,7 +199,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
 
 
 async def count(out_id, nodes, name, *, before):
-    """Return the records of all databases but those written last to `name`, as a serving node has them."""
+    """Count the records of all databases on a serving node, minus the last `before` records written to `name`."""
     node = next(node for node_id, node in nodes.items() if node_id != out_id)
     answer = await typed(node.databases.List(databases_pb2.ListDatabasesRequest(), timeout=10))
     assert name in {found.name for found in answer.databases}

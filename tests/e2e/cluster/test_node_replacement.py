@@ -41,7 +41,7 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 def test_lost_disk_is_replaced_twice_under_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client:
         make_database(client, 100)
-        refused(run_replace(cluster, 3), reasons.membership_change_refused, "node 3 runs")
+        refused(run_replace(cluster, 3), reasons.membership_change_refused, "node 3 is still running")
         writers = hammer(client, 1)
         for node_id in (3, 1003):
             cluster.nodes[3].kill()

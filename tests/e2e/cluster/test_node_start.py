@@ -1,4 +1,4 @@
-"""How a node daemon refuses to start: a typed message, an exit code of its own, and nothing written."""
+"""A node daemon that cannot start reports a typed error with the matching exit code, and writes nothing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quiesce.errors import InvalidConfiguration
 
 
 class Starter:
-    """Starts `quiesce node` with one member more than itself, which never comes; or `alone`."""
+    """Starts `quiesce node` in a two-member cluster whose other member never runs, or with `alone` as a single node."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -61,7 +61,7 @@ def test_a_port_in_use_is_found_before_anything_is_written(start):
     [
         (["--election-timeout=3ms"], True, "election_timeout"),
         (["--config=/nowhere/node.toml"], True, "/nowhere/node.toml"),
-        ([], False, "members: it is missing"),
+        ([], False, "members: this setting is required"),
     ],
 )
 def test_a_wrong_configuration_names_the_key(start, arguments, new, words):
@@ -81,7 +81,7 @@ def test_variable_of_a_removed_setting_is_reported_but_does_not_stop_the_node(st
     assert "QUIESCE_NODE_REQUIRE_LEADER_WITHIN" not in daemon.log.read_text()
 
 
-def test_start_with_unreachable_peers(start):
+def test_node_exits_when_peers_are_unreachable(start):
     daemon = start("--require-leader-within=1s")
     assert daemon.wait_for_failure() is reasons.peers_unreachable
     assert "Start the other nodes" in daemon.tail()

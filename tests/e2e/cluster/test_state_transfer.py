@@ -25,7 +25,7 @@ MAX_ROUNDS = 200
 
 
 def fill(client: Client, megabytes: int) -> None:
-    """Write records that no compression makes smaller."""
+    """Write incompressible records."""
     client.create_database("ballast")
     for _ in range(megabytes):
         bodies = [base64.b85encode(os.urandom(8_000)).decode() for _ in range(100)]
@@ -33,7 +33,7 @@ def fill(client: Client, megabytes: int) -> None:
 
 
 def logged(cluster: Cluster, event: str) -> list[dict[str, Any]]:
-    """Return what all nodes have logged under this name, in order of time."""
+    """Return the log entries of all nodes for `event`, in chronological order."""
     found = []
     for node in cluster.nodes:
         log = cluster.directory / f"node-{node}.log"
@@ -58,7 +58,7 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
     ):
         make_database(client)
         fill(client, 8)
-        # The machine of a follower burns down; another takes its place.
+        # A follower's machine is lost, and a new node replaces it.
         lost = cluster.followers()[0]
         cluster.nodes[lost].kill()
         writers = hammer(client, count=2)
@@ -66,7 +66,7 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
         client.admin.add_node(4, cluster.members[4])
         joiner.start()
         until(lambda: there(cluster, 4) > 2 << 20, 60, "a part has arrived")
-        # Once by its death, once by a silence that is longer than a connection lives.
+        # Interrupt the transfer twice: kill the new node, then pause it until the connection times out.
         joiner.kill()
         before = there(cluster, 4)
         joiner.start()
@@ -80,13 +80,13 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
         assert [writer.failures for writer in writers] == [[]] * len(writers)
         offers = logged(cluster, "checkpoint offered")
         sent = logged(cluster, "checkpoint sent")
-        assert len(logged(cluster, "checkpoint made")) == len(sent) == 1
+        assert len(logged(cluster, "checkpoint created")) == len(sent) == 1
         assert len(offers) >= 3
-        # Nothing that was there came again.
+        # No data was sent twice.
         assert offers[1]["received_bytes"] == before
         assert offers[-1]["received_bytes"] > before + (2 << 20)
         assert sent[0]["sent"] == sent[0]["bytes"] - offers[-1]["received_bytes"]
-        # The pair that is left is the leader and the new one: it holds what was written.
+        # The remaining nodes have all acknowledged writes.
         client.admin.remove_node(lost)
         check_all(writers, contents(client))
 

@@ -109,13 +109,8 @@ def list_daemons(site: Production, role: str) -> list[Daemon]:
 def add_startup_code(host: Host, role: str, code: str) -> None:
     """Let Python run code before a stopped daemon, whenever it starts."""
     daemon = host.daemons[role]
-    directory = host.root / f"{role}-startup"
-    directory.mkdir(exist_ok=True)
-    (directory / "sitecustomize.py").write_text(code)
-    through = ["env", f"PYTHONPATH={directory}"]
-    host.daemons[role] = Daemon(
-        daemon.arguments, daemon.log, through=through, directory=host.root, environment=host.environment
-    )
+    host.daemons[role] = Daemon(daemon.arguments, daemon.log, directory=host.root, environment=host.environment)
+    host.daemons[role].add_startup_code(code, host.root / f"{role}-startup")
 
 
 def get_local_repository(site: Production) -> Path:
@@ -198,7 +193,7 @@ def start_coordinators_with_another_cluster(site: Production) -> Case:
         # Without a majority, the coordinators learn the id, and nothing else.
         for node in empty_nodes[1:]:
             node.kill()
-        start_until_logged(coordinators, '"condition begins"')
+        start_until_logged(coordinators, '"condition raised"')
     finally:
         for node in empty_nodes:
             node.kill()
@@ -835,7 +830,7 @@ def suspend_repository(site: Production) -> Case:
     site.offsite_s3.send_signal(signal.SIGSTOP)
     site.run("policies", "run", POLICY, "--wait")
     condition = yield
-    assert "Repair its mount or its server" in condition.remedy
+    assert "Check the mount or the storage server" in condition.remedy
     site.offsite_s3.send_signal(signal.SIGCONT)
 
 
@@ -871,7 +866,7 @@ def fill_disk_of_repository(site: Production) -> Case:
 def delete_manifest(site: Production) -> Case:
     def lose_snapshot() -> bool:
         snapshot_id = site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"]
-        # The coordinator looks after each backup. It must have seen the snapshot before.
+        # The coordinator checks the repositories after each backup, and must see the snapshot before it is lost.
         site.run("backup")
         for file in (get_local_repository(site) / "snapshots").rglob(f"{snapshot_id}*"):
             file.unlink()
@@ -975,7 +970,7 @@ def rotate_keys(site: Production) -> Case:
     # The condition stays while the repository cannot be read.
     site.offsite_s3.send_signal(signal.SIGSTOP)
     try:
-        until(lambda: "Repository offsite does not answer" in site.try_run("status").output, 60, "it hangs")
+        until(lambda: "Repository offsite is not responding" in site.try_run("status").output, 60, "it hangs")
         assert condition.summary in site.try_run("status").output
     finally:
         site.offsite_s3.send_signal(signal.SIGCONT)
@@ -1008,7 +1003,7 @@ def forge_promotion_marker(site: Production) -> Case:
     folder = get_local_repository(site) / storage.PROMOTIONS / site.read_status()["cluster_id"]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "forged.json").write_text("{}")
-    # An idle primary looks less often.
+    # Write something, because an idle primary polls for markers less often.
     site.run("databases", "create", "unfenced")
     condition = yield
     run_printed(site, condition.remedy.split("`")[-2], "--yes")

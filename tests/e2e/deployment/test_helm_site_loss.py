@@ -18,7 +18,7 @@ from quiesce import reasons
 from quiesce.errors import NotAuthenticated
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.support.e2e.helm_site import HelmSite, Pod
-from tests.support.e2e.production import NAME, POLICY, has_window, open_empty_site, turn_on_in_production
+from tests.support.e2e.production import NAME, POLICY, has_copy_window, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
 from tests.support.errors import raises_error
 from tests.support.kubernetes import RESTORE_JOB
@@ -143,7 +143,7 @@ def test_empty_volumes_wait_for_restore_without_recovery_values(site: HelmSite) 
 
 def test_chart_creates_a_standby(site: HelmSite) -> None:
     turn_on_in_production(site)
-    until(lambda: has_window(site.read_status()["archive"]["copies"][0]), 120, "the copy has changes", every_s=1)
+    until(lambda: has_copy_window(site.read_status()), 120, "the copy has changes", every_s=1)
     site.lose_site()
     site.run("init", "--from-kit", str(site.kit), "--kubernetes", "--standby")
     site.deploy(f"{NAME}-standby")

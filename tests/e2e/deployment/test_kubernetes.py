@@ -34,7 +34,7 @@ from tests.support.kubernetes import (
     resolve_process,
 )
 
-# The pods that make the cluster.
+# The node ids of the initial members.
 FIRST = (1, 2, 3)
 
 
@@ -115,7 +115,7 @@ class Pods:
 
 
 def read_refusal(command: list[str], environment: dict[str, str], directory: Path) -> str:
-    """Return the error of a command, or an empty text if it succeeds."""
+    """Return a command's error output, or an empty string if it succeeds."""
     process = subprocess.run(
         command, env=environment, cwd=directory, capture_output=True, text=True, check=False, timeout=120
     )
@@ -123,7 +123,7 @@ def read_refusal(command: list[str], environment: dict[str, str], directory: Pat
 
 
 def becomes(script: str, environment: dict[str, str], directory: Path) -> list[str]:
-    """Run a script up to the program that replaces it, and return the command of that program."""
+    """Run a script with `os.execvp` stubbed out, and return the command that it would execute."""
     found: list[list[str]] = []
     with pytest.MonkeyPatch.context() as patch, contextlib.chdir(directory):
         for name, value in environment.items():
@@ -156,7 +156,7 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
 def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     volume, old, new = (pods.directory / name for name in ("quiesce-2", "old", "new"))
     with pods.client() as client:
-        with raises_error(reasons.membership_change_refused, match="node 3 runs"):
+        with raises_error(reasons.membership_change_refused, match="node 3 is still running"):
             client.admin.add_node(0, pods.nodes[3])
         pods.running["quiesce-2"].kill()
         volume.rename(old)
@@ -212,7 +212,7 @@ def test_new_pods_become_voters_and_keep_their_pods(pods: Pods) -> None:
     until(lambda: pods.check_members(3) == "", 10, "three pods are enough")
     for daemon in pods.running.values():
         daemon.kill()
-    assert "No node reports the members" in pods.check_members(3)
+    assert "Could not get the member list" in pods.check_members(3)
 
 
 @pytest.mark.long

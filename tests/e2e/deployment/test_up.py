@@ -73,7 +73,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     with Client(members, timeout=20) as client:
         client.create_database("kept")
         os.kill(first["pids"]["node-2"], signal.SIGKILL)
-        until(lambda: "node-2 was killed by SIGKILL; it restarts" in up.tail())
+        until(lambda: "node-2 was killed by SIGKILL; restarting" in up.tail())
         until(lambda: all_answer(client), READY_WITHIN_S, "node 2 answers again")
 
     os.kill(up.pid, signal.SIGINT)
@@ -81,7 +81,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     assert all_gone(first["pids"])
     assert not [path for path in (directory, *directory.rglob("*")) if path.stat().st_mode & 0o077]
 
-    # Started again, it is the same cluster; killed, it leaves nothing running.
+    # A second start reuses the cluster. Killing `quiesce up` leaves no child process running.
     up.log.unlink()
     up.start()
     again = up.wait_for_result()

@@ -86,8 +86,8 @@ class Installation:
 def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
     cluster = Installation(tmp_path_factory.mktemp("server"), free_port_range(4))
     packages = create_environment(cluster.directory / "venv", "--no-deps", *wheels.values())
-    # The dependencies are here already. The file beside them that adds the source tree is read only in their own
-    # environment.
+    # Reuse the test environment's dependencies. Python does not process the .pth files in a directory that is added
+    # this way, so the source tree stays off the path.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     # A user's files in the current directory must not hide our packages from child processes.
     for name in ("nodes", "coordinator", *WHEEL_PACKAGES["quiesce_server"]):

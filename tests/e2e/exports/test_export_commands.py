@@ -76,11 +76,11 @@ def test_export_can_be_piped_into_import(cluster: Cluster, tmp_path: Path) -> No
         code, out, err = shell(cluster, line.format(option, name), tmp_path)
         assert code == 0, err
         # Only the import writes to standard output.
-        assert out.startswith(f"Database `{name}` is imported: 13 records")
+        assert out.startswith(f"Database `{name}` was imported: 13 records")
         assert "Export of database completed." in err
     code, _, err = shell(cluster, line.format("--include-class Dgo", "broken"), tmp_path)
     assert code != 0
-    assert "standard input ends too early, at byte 0" in err
+    assert "standard input is truncated: unexpected end of file at byte 0" in err
 
 
 def test_unwritable_standard_output_fails_export(cluster: Cluster, tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_unwritable_standard_output_fails_export(cluster: Cluster, tmp_path: Pat
     assert not re.search("Traceback|Error|Exception|quiesce: ", err)
     # `script` gives the command a terminal.
     code, out, err = shell(cluster, "script -qec 'quiesce export petshop -' /dev/null", tmp_path)
-    assert "Compressed data is not written to a terminal" in out + err
+    assert "Refusing to write compressed data to a terminal" in out + err
 
 
 def test_export_targets_older_engine_version(cluster: Cluster, tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_export_targets_older_engine_version(cluster: Cluster, tmp_path: Path) -
     answer = quiesce("export", "world", str(tmp_path / "w"), *version, timeout_s=120)
     assert answer.code == 0, answer.error
     assert "- Exporting cluster 'country' (records=126) -> ..........OK" in answer.error.splitlines()
-    # Its clusters 4 to 6 are others in 2.2; the counts by name are the same.
+    # OrientDB 2.2 assigns record cluster ids 4 to 6 differently. The record count stays the same.
     there = survey_export(tmp_path / "w.json.gz")
     assert there.records == 8_136
     moved = {one.id for one in there.clusters if one.name == "orole"}

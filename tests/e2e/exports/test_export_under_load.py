@@ -36,7 +36,7 @@ class Change:
 
 @dataclass(eq=False)
 class Writer(threading.Thread):
-    """Writes without pause: creates, changes and deletes, several records a transaction; keeps all answers."""
+    """Continuously creates, updates and deletes records in batches, and remembers each acknowledged change."""
 
     client: Client
     seed: int
@@ -87,7 +87,7 @@ class Writer(threading.Thread):
         self.history.setdefault(rid, []).append(Change(index, value))
 
     def expected(self, index: int) -> dict[RID, int]:
-        """Return what there is at an index, as far as this writer made it."""
+        """Return the values of this writer's records as of a log index."""
         found: dict[RID, int] = {}
         for rid, changes in self.history.items():
             last = [one.value for one in changes if one.index <= index][-1:]
@@ -122,7 +122,7 @@ def exported(cluster: Cluster, path: Path) -> tuple[int, dict[RID, int]]:
             for record in part if isinstance(part, list) else []:
                 if record.cluster > 0:
                     fields = json.loads(record.body)
-                    # Both halves of a record are of one write.
+                    # Both fields must come from the same write.
                     assert fields["v"] == -fields["w"]
                     found[RID(record.cluster, record.position)] = int(fields["v"])
     return int(json.loads(answer.output.strip().splitlines()[-1])["index"]), found

@@ -37,7 +37,7 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
     path = graph_export
     with cluster.client() as client:
         client.create_database(DATABASE)
-        # Ids of the file that the database has, too.
+        # Occupy record ids that the export file also uses.
         others = [SchemaChange(create_class=ClassDefinition(name=f"Other{number}")) for number in range(40)]
         client.raw.alter_schema(DATABASE, others)
         client.database(DATABASE).write([create({"n": number}, class_name=f"Other{number}") for number in range(40)])
@@ -70,7 +70,7 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
         [[role]] = client.database(DATABASE).lookup("ORole.name", [["admin"]])
         assert role.document()["name"] == "admin"
 
-        # Once more, and all keys are taken: every record has one in a unique index.
+        # A second merge fails, because every record has a key in a unique index.
         before = contents(client)
         answer = merged(cluster, path)
         error = json.loads(answer.error.splitlines()[-1])

@@ -1,4 +1,4 @@
-"""P10: no link is on another record after an import, shown by the names at both ends and not by ids.
+"""P10: after an import, every link still points to the same record. Records are compared by name, not by id.
 
 OrientDB's own import leaves thousands of the links in these files on wrong records.
 """
@@ -24,7 +24,7 @@ Records = dict[str, dict[str, Any]]
 
 
 def of_file(path: Path) -> Records:
-    """Documents by id, from a file that is JSON but for its double commas."""
+    """Return an export file's documents by id. The file is valid JSON except for doubled commas."""
     data = path.read_bytes()
     text = (gzip.decompress(data) if path.suffix == ".gz" else data).decode()
     return {one["@rid"]: one for one in json.loads(text.replace("},,{", "},{"))["records"] if "@class" in one}
@@ -37,7 +37,7 @@ def of_database(cluster: Cluster, name: str) -> Records:
 
 
 def name(records: Records, rid: str) -> str:
-    """What a record is called, without its id; an edge by what it leads from and to."""
+    """Return a label that identifies a record without its record id. An edge's label includes both vertices."""
     record = records[rid]
     own = f"{record['@class']} {record.get('name')} {record.get('id')}"
     if "out" not in record:
@@ -46,7 +46,7 @@ def name(records: Records, rid: str) -> str:
 
 
 def links(records: Records) -> Counter[tuple[str, str, str]]:
-    """Every link: what it is in, where in it, and what it leads to."""
+    """Count all links by source record, field path and target record."""
     found: Counter[tuple[str, str, str]] = Counter()
 
     def inside(source: str, path: str, value: Any) -> None:
@@ -78,15 +78,15 @@ def assert_same_ends(cluster: Cluster, path: Path, *, at_least: int) -> None:
     assert found.total() >= at_least
 
 
-def test_links_of_every_kind(cluster: Cluster) -> None:
+def test_import_preserves_links_of_every_kind(cluster: Cluster) -> None:
     assert_same_ends(cluster, EXAMPLES / "link-swap-all-kinds.json", at_least=13)
 
 
 @pytest.mark.long
-def test_ten_thousand_edges(cluster: Cluster, graph_export: Path) -> None:
+def test_import_preserves_endpoints_of_ten_thousand_edges(cluster: Cluster, graph_export: Path) -> None:
     records = of_file(graph_export)
     vertices = [name(records, rid) for rid, one in records.items() if one["@class"] == "Person"]
-    # Else two ends could be another, and their names the same.
+    # The labels must be unique, or a link to the wrong vertex could go unnoticed.
     assert len(vertices) == len(set(vertices)) == 500
     # Each edge has two ends and is in the bags of two vertices.
     assert_same_ends(cluster, graph_export, at_least=40_000)

@@ -1,4 +1,4 @@
-"""P10: what real OrientDB exported comes into three nodes, and goes out the same."""
+"""P10: real OrientDB exports can be imported into a three-node cluster and exported again unchanged."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def done(cluster: Cluster, *arguments: str) -> dict[str, Any]:
 
 
 def refused(cluster: Cluster, error: type[QuiesceError], *arguments: str) -> dict[str, Any]:
-    """Run a command that must fail so; return what the error names."""
+    """Run a command that must fail with `error`, and return the error's fields."""
     answer = quiesce(*arguments, "--cluster", cluster.addresses, "--output", "json", timeout_s=300)
     assert answer.failure is error, answer.error
     found = last(answer.error)
@@ -92,7 +92,7 @@ def test_an_existing_database_is_not_touched(cluster: Cluster) -> None:
 
 
 def begun(client: Client) -> bool:
-    """Say whether there are records of the import."""
+    """Return whether the import has written any records."""
     try:
         return any(one.records for one in client.raw.get_definition("half").clusters)
     except UnknownDatabase:

@@ -1,4 +1,4 @@
-"""Imports and exports by way of the coordinator: no common file system, and nothing is left of what is cut off."""
+"""Imports and exports through the coordinator need no shared file system, and are cleaned up if interrupted."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
     out = tmp_path / "out.json.gz"
     report = asyncio.run(exported(cluster, "world", out))
     assert report["records"] == survey_export(out).records
-    # The cluster answers from an index that the file names.
+    # The import created the indexes that the file defines.
     with cluster.client() as client:
         [[airport]] = client.database("world").lookup("Airport.icao", [["EDDF"]])
     assert airport.document()["iata"] == "FRA"
@@ -169,7 +169,7 @@ async def cancel(task: asyncio.Task[object]) -> None:
     await asyncio.wait([task])
 
 
-def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
+def test_cancelled_upload_is_cleaned_up(cluster: Cluster, tmp_path: Path) -> None:
     async def half() -> None:
         path = tmp_path / "half"
         path.write_bytes(WORLD.read_bytes()[:2_000_000])
@@ -182,7 +182,7 @@ def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
-    """One caller gets two of the three."""
+    """One caller may use two of the three transfer slots."""
 
     async def three() -> None:
         async with AsyncCoordinator(cluster.coordinator_address) as coordinator:

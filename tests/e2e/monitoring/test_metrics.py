@@ -18,8 +18,6 @@ from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.state import HealthState
 from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
 
-# No run is due during the test.
-
 
 @pytest.mark.long
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:

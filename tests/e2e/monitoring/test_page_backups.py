@@ -256,7 +256,7 @@ def test_user_without_the_right_has_no_buttons_and_is_refused(
 
 def test_reader_sees_neither_jobs_nor_request_rates(address: str, page: Page) -> None:
     log_in(page, "reader")
-    expect(page.locator(".headline")).to_contain_text("lacks the right monitor")
+    expect(page.locator(".headline")).to_contain_text("needs the access right monitor")
     assert send(address, "GET", "traffic", get_cookie(page))[0] == HTTPStatus.FORBIDDEN
 
 
@@ -285,7 +285,7 @@ def test_forged_requests_neither_start_nor_cancel_a_backup(cluster: Cluster, add
         check_refusals(f"cancel-backup/{job.id}")
 
 
-def test_without_users_only_the_own_page_starts_a_backup(
+def test_cross_site_form_cannot_start_a_backup_without_authentication(
     browser: Browser, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Such a cluster needs no cookie, so `SameSite` does not protect it."""

@@ -81,7 +81,7 @@ def use_history(page: Page, shop: Shop, directory: Path) -> None:
     expect(rows.filter(has_text="updated 2 Person (age)")).to_have_count(2)
     expect(rows.filter(has_text="create class Row")).to_have_count(1)
     for label, text, count in (
-        ("Records", "4", 2),
+        ("Minimum records", "4", 2),
         ("Until", "2020-01-01 21:00", 0),
         ("Until", "", 2),
         ("User", "x", 0),
@@ -95,7 +95,7 @@ def use_history(page: Page, shop: Shop, directory: Path) -> None:
 
 def use_time_line(page: Page, directory: Path) -> None:
     page.locator("nav").get_by_role("link", name="Restore").click()
-    expect(page.locator(".peak")).to_contain_text("Changes in 1 min")
+    expect(page.locator(".peak")).to_contain_text("Peak changes per 1 min")
     expect(page.locator(".ticks")).to_contain_text(re.compile(r"\d\d:\d\d"))
     expect(page.locator(".days label").first).to_contain_text(re.compile("[A-Z][a-z]{2}"))
     check_layout(page, directory / "Restore")

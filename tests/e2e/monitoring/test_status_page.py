@@ -140,7 +140,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
     open_view(page, "History")
     expect(page.get_by_role("row", name="application deleted 5 Person")).to_contain_text("quiesce undo")
     page.goto(f"{page.url}/people")
-    expect(page.locator(".headline")).to_contain_text("lacks the right read in database people")
+    expect(page.locator(".headline")).to_contain_text("needs the access right read in database people")
 
 
 def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Production, page: Page) -> None:
@@ -163,7 +163,7 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     with page.expect_response("**/status/health") as health:
         log_in(page, "bob")
     assert "state-unknown" not in [condition["kind"] for condition in health.value.json()["conditions"]]
-    expect(get_headline(page)).to_contain_text("lacks the right monitor")
+    expect(get_headline(page)).to_contain_text("needs the access right monitor")
     expect(page.locator("[data-status=bad]")).to_have_count(0)
     open_view(page, "Data")
     page.get_by_label("As of").select_option(index=1)
@@ -194,7 +194,7 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     page.get_by_label("As of").select_option(label="now")
     page.get_by_role("cell", name="21", exact=True).wait_for()
     page.goto(snapshot_url.replace("/people%40", "/orders%40"))
-    expect(page.locator(".headline")).to_contain_text("lacks the right read in database orders")
+    expect(page.locator(".headline")).to_contain_text("needs the access right read in database orders")
 
     page.get_by_role("button", name="Log out").click()
     log_in(page)
@@ -381,7 +381,7 @@ def lose_daemons(page: Page, site: Production) -> None:
 
     site.kill()
     open_view(page, "Restore")
-    expect(get_headline(page)).to_have_text("Unknown at the moment.")
+    expect(get_headline(page)).to_have_text("Currently unknown.")
     expect(page.locator("nav .cluster")).to_contain_text(NAME)
     take_screenshot(page, site, "site-lost")
     assert " all" in paste_into_shell(page, site, page.locator("main > .command").first)

@@ -54,7 +54,7 @@ def test_backups_continue_beside_a_hanging_repository(production: Production) ->
         production.run("policies", "run", POLICY, "--wait")
         # The run waits through the outage limit, and each attempt waits for the silence timeout.
         until(lambda: "is not available" in production.run("policies", "show", "distant"), 150, "the backup fails")
-        until(lambda: "Repository offsite does not answer" in production.try_run("status").output, 60, "a condition")
+        until(lambda: "Repository offsite is not responding" in production.try_run("status").output, 60, "a condition")
     finally:
         production.offsite_s3.send_signal(signal.SIGCONT)
 

@@ -1,4 +1,4 @@
-"""The guides about backups run as they stand. The tests prepare their data and cause their damage, unseen."""
+"""The commands in the backup guides work as written. The tests supply the data and faults that the guides assume."""
 
 from __future__ import annotations
 

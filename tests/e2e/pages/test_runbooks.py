@@ -18,7 +18,7 @@ from dev.harness.waiting import until
 from quiesce import create
 from quiesce.errors import NotAuthenticated
 from tests.support.e2e.people import contents
-from tests.support.e2e.production import DAILY, NAME, Host, wait_for_site_archive
+from tests.support.e2e.production import DAILY, NAME, Host, wait_for_certificate_reload, wait_for_site_archive
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.site_data import read_databases, write_person
 from tests.support.e2e.small_disks import fill_disk, mount_small_disk
@@ -171,6 +171,7 @@ def key_leaked(reader: ProductionReader) -> None:
     def distribute_authority() -> None:
         for file in (site.application_ca, *site.operator.parent.glob("*/etc/quiesce/**/ca.crt")):
             shutil.copy(authority / "ca.crt", file)
+        wait_for_certificate_reload()
 
     shutil.copy(get_host(reader, 1).config / "repository.key", site.operator / "leaked.key")
     with reader.open("docs/runbooks/key-leaked.md") as follow_up_to:
@@ -186,6 +187,7 @@ def key_leaked(reader: ProductionReader) -> None:
         follow_up_to("--finish")
         for directory in site.operator.parent.glob("*/etc/quiesce/certs/*"):
             shutil.copytree(authority / directory.name, directory, dirs_exist_ok=True)
+        wait_for_certificate_reload()
         follow_up_to("policies run")
         distribute_authority()
         for daemon in site.daemons:
@@ -260,7 +262,7 @@ def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: P
                 assert list(client.database("orders").query("SELECT FROM Sale WHERE must_survive = true"))
             refused(site.try_run("databases", QUIESCE_TOKEN=deleted_token), NotAuthenticated)
             until(
-                lambda: "error    Policy nightly is paused" in site.try_run("status").output,
+                lambda: "error    Policy nightly has been paused" in site.try_run("status").output,
                 60,
                 "the pause is an error",
             )

@@ -1,4 +1,4 @@
-"""P25: graphs stay whole. `tests/robustness/graphs` generates the steps; SEED in the environment selects others."""
+"""P25: graphs stay consistent. `tests/robustness/graphs` generates the steps; set SEED to get different ones."""
 
 from __future__ import annotations
 

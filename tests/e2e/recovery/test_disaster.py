@@ -1,4 +1,4 @@
-"""A majority is lost for good: the node that is left becomes a new cluster with all that its log held."""
+"""After the permanent loss of a majority, the surviving node becomes a new cluster with all the writes in its log."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def node(daemons: list[Daemon], data: Path, node_id: int, address: str, *more: s
 
 
 def numbers_in(survivor: Survivor) -> set[int]:
-    """Return the people that a stopped node had, in its store or behind it in its log."""
+    """Return the numbers of the people in a stopped node's store and in its unapplied log entries."""
     tail = b"".join(
         operation.create.body
         for entry in survivor.entries
@@ -164,7 +164,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
 
 @pytest.mark.timeout(120)
 def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
-    """A snapshot of a virtual machine that somebody restored: the node lacks what it has acknowledged since."""
+    """Simulate restoring a virtual machine snapshot: the node loses log entries that it had acknowledged."""
     with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=100)
         leader, (follower, _) = cluster.leader(), cluster.followers()
@@ -188,7 +188,7 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
         put_back.start()
         assert cluster.wait_until_lost(follower) is reasons.log_rolled_back, put_back.tail()
         put_back.stop()
-        # Nor does it come back under a leader who does not remember.
+        # The node stays excluded even after the leader restarts and forgets those acknowledgements.
         cluster.nodes[leader].kill()
         cluster.nodes[leader].start()
         client.create_database("after")

@@ -1,4 +1,4 @@
-"""Clusters that are installed again, restored, salvaged or set back, always with the same configuration."""
+"""Cluster identity after a reinstall, restore, salvage or rollback, always with the same configuration."""
 
 from __future__ import annotations
 
@@ -54,8 +54,12 @@ def wait_for_coordinator(cluster: Cluster, replacements: int) -> None:
 
 def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
     """Check that the coordinator does not follow a cluster that is no descendant of its own, and apply its remedy."""
-    until(lambda: cluster.coordinator.log.read_text().count("is not followed") >= refusals, 60, "the refusal")
-    until(lambda: "restart the coordinator" in try_backup(cluster), 30, "a backup names the remedy")
+    until(
+        lambda: cluster.coordinator.log.read_text().count("ignoring an unrelated cluster") >= refusals,
+        60,
+        "the refusal",
+    )
+    until(lambda: "restart the application or coordinator" in try_backup(cluster), 30, "a backup names the remedy")
     assert "the cluster was replaced" not in cluster.coordinator.log.read_text()
     cluster.coordinator.stop()
     cluster.start()
@@ -65,7 +69,7 @@ def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
 def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
     with (
         Coordinator(cluster.coordinator_address) as coordinator,
-        raises_error(reasons.part_of_other_database, match="set back"),
+        raises_error(reasons.part_of_other_database, match="rolled back"),
     ):
         coordinator.recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True).wait()
 

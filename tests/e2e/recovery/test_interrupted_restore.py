@@ -178,11 +178,11 @@ def test_killed_restore_downloads_only_the_rest(source: Source, tmp_path: Path) 
     assert not list(data.glob("node-*/restore"))
 
 
-def test_interrupted_restore_gives_way_to_another_snapshot(source: Source, tmp_path: Path) -> None:
+def test_restore_of_another_snapshot_reuses_interrupted_downloads(source: Source, tmp_path: Path) -> None:
     data = tmp_path / "restored"
     options = [f"--repository={source.address}", f"--data={data}", "--nodes=1"]
     output = interrupt_local_restore(source, data, ["restore", "s1", *options], signal.SIGINT)
-    assert "No cluster was created. The downloads stay" in output
+    assert "No cluster was created. The downloaded data is kept" in output
     kept_bytes = measure_downloads(data)
 
     source.archive_records(10)
@@ -253,7 +253,7 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
             # The node's service manager starts it again.
             cluster.nodes[2].start()
             assert command.wait_for_failure() is reasons.restore_incomplete
-            assert "Nodes 1, 3 have finished. That is a quorum, so the new cluster serves" in command.tail()
+            assert "Nodes 1, 3 have finished. That is a quorum, so the new cluster is serving" in command.tail()
         restored_count = source.record_count
         with cluster.client() as client:
             client.database("people").write([create_document({"text": "new"}, class_name="A")])
@@ -308,7 +308,7 @@ def test_waiting_nodes_keep_their_downloads_after_ctrl_c_and_outlast_an_outage(
             assert is_holding.wait(60), command.tail()
             os.kill(command.pid, signal.SIGINT)
             assert command.wait(60) == 130
-            assert "no new cluster serves" in command.tail()
+            assert "the new cluster is not running" in command.tail()
             cluster.kill()
         kept_bytes = measure_downloads(cluster.directory)
         cluster.start()
@@ -330,7 +330,7 @@ def test_waiting_nodes_keep_their_downloads_after_ctrl_c_and_outlast_an_outage(
 
 
 @pytest.mark.timeout(300)
-def test_readers_of_a_snapshot_outlast_an_outage_and_say_so(
+def test_snapshot_readers_report_and_survive_repository_outage(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_store_timeouts(monkeypatch, outage_s=120, max_pause_s=0.5)
@@ -351,4 +351,4 @@ def test_readers_of_a_snapshot_outlast_an_outage_and_say_so(
             assert all(command.running for command in commands), [command.tail() for command in commands]
         for command in commands:
             assert command.wait(120) == 0, command.tail()
-        assert "ended without a result" not in cluster.coordinator.log.read_text()
+        assert "without a result" not in cluster.coordinator.log.read_text()

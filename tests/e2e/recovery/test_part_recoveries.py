@@ -1,4 +1,4 @@
-"""Recoveries of parts, and the assertions of drills, as deployed: rights, other clients, crashes, life afterwards."""
+"""Partial recoveries and drill assertions in a production setup: rights, concurrent clients, crashes, later backups."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.e2e.site_data import DATABASE, create_token, read_documents
 pytestmark = pytest.mark.timeout(1_800)
 RECOVER = ("recover", "latest", "--database", DATABASE)
 EDGES = 1_000
-# More than one write holds.
+# Too many records for a single write.
 ITEMS = 10_500
 
 
@@ -65,7 +65,7 @@ def keep_adding_edges(client: Client, source: RID, target: RID) -> Iterator[list
 
 
 @pytest.mark.promise("P16", fault="records are deleted")
-def test_parts_come_back_while_others_serve(production: Production) -> None:
+def test_partial_recovery_succeeds_under_concurrent_writes(production: Production) -> None:
     site = production
     with site.connect_application() as client:
         hub, cities = fill_database(client)
@@ -125,7 +125,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     database.command("DELETE FROM Person WHERE number = 17")
     rival = database.write([create(person(17), class_name="Person")])[0].rid
     answer = site.try_run(*RECOVER, *part, *overwrite, **operator)
-    assert (answer.code, f"{rival} has its key" in answer.output) == (0, True)
+    assert (answer.code, f"{rival} has the same key" in answer.output) == (0, True)
     database.command(f"DELETE FROM {rival}")
     answers = [answer, *(site.try_run(*RECOVER, *part, *overwrite, *more, **operator) for more in (["--dry-run"], []))]
     assert not any("secret" in answer.output + answer.error or "Person 1" in answer.error for answer in answers)

@@ -1,4 +1,4 @@
-"""Each provider holds the first repository once, and the copy that survives once."""
+"""Each storage provider is tested once as the lost main repository, and once as the surviving copy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recoveries as deployed: the table of the guide, rights, audit, history, files, and life afterwards."""
+"""Recoveries in a production setup: the runbook's commands, rights, auditing, history, files, and later backups."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def read_bodies(client: Client, database: str) -> dict[Any, bytes]:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.promise("P16")
-def test_whole_database_comes_back_while_others_serve(production: Production) -> None:
+def test_database_recovery_succeeds_under_concurrent_writes(production: Production) -> None:
     site = production
     with site.connect_application() as client:
         original = contents(client, "orders")

@@ -49,11 +49,11 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
     with old, old.client() as client:
         client.create_database("shop")
         client.database("shop").create_class("Note")
-        assert "is in no recovery kit" in read_diagnosis()
+        assert "is not in any recovery kit" in read_diagnosis()
         run_ok(f"repository kit write {kit} --repository {old.repository}")
-        assert "does not have the certificate authority" in read_diagnosis()
+        assert "does not contain the certificate authority" in read_diagnosis()
         run_ok(f"repository kit write {kit} --certs certs")
-        assert read_diagnosis() == "ok kit The recovery kit is current."
+        assert read_diagnosis() == "ok kit The recovery kit is up to date."
 
         run_ok(f"repository keys add {old.repository} new.key --label cluster")
         Path("new.key").replace("cluster.key")
@@ -62,7 +62,7 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
         run_ok("backup")
         assert "have changed since the recovery kit" in read_diagnosis()
         run_ok(f"repository kit write {kit}")
-        assert read_diagnosis() == "ok kit The recovery kit is current."
+        assert read_diagnosis() == "ok kit The recovery kit is up to date."
 
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(kit))
     new = build_cluster("new", await_restore=True)

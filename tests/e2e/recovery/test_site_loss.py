@@ -40,7 +40,7 @@ def check_recovered_cluster(production: Production, *host_numbers: int) -> None:
     expected = write_and_back_up(production, 201, *host_numbers)
     assert all(daemon.running for daemon in production.daemons)
     production.run("repository", "check", "--snapshot", "latest")
-    # The old kit again, and `latest` across two lives of the cluster.
+    # Recover again with the same kit. Now `latest` must choose among snapshots of the original and restored clusters.
     options = f"--repository {production.repository}"
     assert "offsite" not in recover_site(production, expected, *host_numbers, options=options)
 
@@ -145,7 +145,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
                 read_databases(client)
         with (
             Client(target["cluster"], ca=other["ca"], token=target["token"], timeout=2) as client,
-            pytest.raises(QuiesceError, match="not from the trusted authority"),
+            pytest.raises(QuiesceError, match="not issued by the trusted authority"),
         ):
             read_databases(client)
 
@@ -169,7 +169,7 @@ def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Pa
         site.run("policies", "create", POLICY, *DAILY, "--copy-to", "offsite")
         site.back_up()
         site.run("policies", "update", POLICY, "--database", "orders")
-        assert "warning  Database cache is in no policy" in site.try_run("status").output
+        assert "warning  Database cache is not backed up by any policy" in site.try_run("status").output
         assert "no webhook and no heartbeat" in site.try_run("doctor").output
 
         site.lose_site()
@@ -205,5 +205,5 @@ def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Pa
         site.run("policies", "update", POLICY, "--database", "orders", "--every", "12h")
         until(lambda: "paused since the restore" in site.try_run("doctor").output, 60, "the pause is an error")
         findings = site.try_run("doctor").output
-        assert "in no policy" not in findings
+        assert "not backed up by any policy" not in findings
         assert "no webhook" not in findings

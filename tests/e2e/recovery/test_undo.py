@@ -1,4 +1,4 @@
-"""History and undo as deployed: rights, other clients, a takeover, the audit log, and life afterwards."""
+"""History and undo in a production setup: rights, concurrent clients, a takeover, auditing, and later backups."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def find_last_statement(site: Production, *filters: str) -> Any:
 
 
 @pytest.mark.promise("P20", fault="the coordinator is killed between two steps")
-def test_statements_are_found_and_undone_while_others_serve(production: Production) -> None:
+def test_history_and_undo_succeed_under_concurrent_writes(production: Production) -> None:
     site = production
     refused(site.try_run(*HISTORY), reasons.change_log_off, "--continuous")
     refused(site.try_run("undo", "1" * 16, "--yes"), reasons.change_log_off, "--continuous")
@@ -112,7 +112,7 @@ def check_script(site: Production, client: Client) -> None:
 
 
 def check_repeated_undo_by_time(site: Production, client: Client) -> None:
-    """A user undoes an own mistake with a relative time, and repeats that when only the undo is recent enough."""
+    """A user undoes their own mistake with `--since`, and repeats the command when only the undo is in the range."""
     old = read_documents(client, "Person")
     site.run("console", "--database", DATABASE, "-c", "UPDATE Person SET name = 'wrong' WHERE number < 5")
     wrong = find_last_statement(site)
@@ -126,7 +126,7 @@ def check_repeated_undo_by_time(site: Production, client: Client) -> None:
 
 
 def check_takeover(site: Production, client: Client) -> None:
-    """The coordinator dies after the first step. The other one does the rest. The undo of that is one statement."""
+    """The second coordinator finishes an undo after the first one dies. The undo is still a single statement."""
     old = read_documents(client, "Person")
     paused = site.operator / "paused"
     first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)

@@ -1,4 +1,4 @@
-"""Strangers and limited users take all that they can get, on every port. Other users, commands and backups continue.
+"""Unauthenticated and restricted callers try to exhaust every port. Other users, commands and backups keep working.
 
 The attacks come from the same address as the bystanders, which is the harder case.
 """
@@ -84,7 +84,7 @@ def repeated(attack: Callable[[], object], pause_s: float) -> Iterator[None]:
 
 
 @pytest.mark.promise("P22", fault="thousands of idle connections")
-def test_idle_connections_to_the_internal_port(
+def test_idle_connections_to_internal_port_harm_no_other_user(
     cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack
 ) -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -94,7 +94,7 @@ def test_idle_connections_to_the_internal_port(
         with contextlib.suppress(OSError):
             held.enter_context(socket.create_connection(split_address(to_internal_address(address)), 30))
 
-    # The nodes close silent connections after some seconds, so the stranger keeps opening new ones.
+    # The nodes close idle connections after a few seconds, so the attacker keeps opening new ones.
     with repeated(lambda: list(map(connect, cluster.members.values())), 0.1), bystanders.unharmed():
         for node, address in cluster.members.items():
             files = Path(f"/proc/{cluster.nodes[node].pid}/fd")
@@ -110,7 +110,9 @@ def test_idle_connections_to_the_internal_port(
 
 @pytest.mark.long
 @pytest.mark.promise("P22", fault="thousands of open calls")
-def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+def test_unauthenticated_health_watches_harm_no_other_user(
+    cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack
+) -> None:
     addresses = (cluster.members[cluster.leader()], cluster.coordinator_address)
     watches = []
     with bystanders.unharmed():
@@ -128,8 +130,8 @@ def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders
 
 
 @pytest.mark.promise("P22", fault="four readers leak views")
-def test_leaked_views(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
-    """The first reader leaves some views. The other readers take those too."""
+def test_leaked_views_harm_no_other_user(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+    """One reader cannot take all view slots, so three more readers take the rest."""
     views = []
     with bystanders.unharmed():
         for name in ("reader1", "reader2", "reader3", "reader4"):
@@ -148,7 +150,7 @@ def test_leaked_views(cluster: Cluster, bystanders: Bystanders, held: contextlib
 
 
 @pytest.mark.long
-def test_compressed_requests(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+def test_compressed_requests_are_rejected(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     check: Any = held.enter_context(open_blocking_channel(cluster.members[cluster.leader()])).unary_unary(CHECK)
 
     def send() -> None:
@@ -164,7 +166,9 @@ def test_compressed_requests(cluster: Cluster, bystanders: Bystanders, held: con
 
 
 @pytest.mark.long
-def test_cancelled_log_ins(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+def test_cancelled_logins_use_bounded_memory(
+    cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack
+) -> None:
     leader = cluster.leader()
     log_in: Any = held.enter_context(open_blocking_channel(cluster.members[leader])).unary_unary(
         "/quiesce.v1.Users/LogIn"
@@ -183,5 +187,5 @@ def test_cancelled_log_ins(cluster: Cluster, bystanders: Bystanders, held: conte
         until(lambda: len(resident_bytes) > 40, 120, "the stranger has hung up many times")
         client.users.create("ada", password=password)
         assert client.users.log_in("ada", password).token
-    # Two hashes have 128 MiB.
+    # Two concurrent password hashes use 128 MiB.
     assert max(resident_bytes) - resident_bytes[0] < 192 * MEBIBYTE

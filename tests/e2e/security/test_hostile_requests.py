@@ -38,12 +38,12 @@ from tests.support.e2e.metrics import scrape
 pytestmark = pytest.mark.timeout(180)
 # Generous, because the other tests also need the processors.
 DEADLINE_S = 30.0
-# Without a pause, clients that behave would take most of the processor from those that attack.
+# Without a pause, the well-behaved clients would take most of the CPU time from the attackers.
 PAUSE_S = 0.05
 Attack = Callable[[str, list[str]], Awaitable[object]]
 # More than the usual limit of open files.
 IDLE_CONNECTIONS = 1_100
-# A server shows its metrics so many ports above its own: there are three nodes and a coordinator.
+# The offset from a server's port to its metrics port: there are three nodes and a coordinator.
 PORTS = 4
 CALLS = 1_000
 # A field with the number 1 that holds an empty message or text.
@@ -87,7 +87,7 @@ def found_methods(address: str) -> list[str]:
 
 
 class Memory:
-    """The memory that each server takes beyond what it had at first."""
+    """Tracks the peak growth of each server's resident memory."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._pids = [daemon.pid for daemon in (*cluster.nodes.values(), cluster.coordinator)]
@@ -104,7 +104,7 @@ class Memory:
 
     @contextlib.asynccontextmanager
     async def sampled(self) -> AsyncIterator[None]:
-        """Look at it again and again while the block runs."""
+        """Sample memory usage periodically while the block runs."""
 
         async def sample() -> None:
             while True:
@@ -122,7 +122,7 @@ class Memory:
 
 
 class Others:
-    """Clients that behave, of every server; each of their calls must succeed within its deadline."""
+    """Well-behaved clients of every server. Each of their calls must succeed within its deadline."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -132,7 +132,7 @@ class Others:
 
     @contextlib.asynccontextmanager
     async def calling(self) -> AsyncIterator[None]:
-        """Have them call while the block runs."""
+        """Run the clients while the block runs."""
         async with asyncio.TaskGroup() as group:
             for client in (self._records(), self._jobs(), self._metrics()):
                 group.create_task(client)
@@ -144,7 +144,7 @@ class Others:
                 self._stopped = True
 
     async def served(self) -> None:
-        """Wait until each of them has had three more answers."""
+        """Wait until each client has completed three more calls."""
         enough = {client: calls + 3 for client, calls in self._calls.items()}
         await async_until(lambda: all(self._calls[client] >= calls for client, calls in enough.items()), 60)
 
@@ -203,7 +203,7 @@ class Others:
         await asyncio.sleep(PAUSE_S)
 
 
-# --- attacks: each returns what must stay open for as long as it lasts
+# --- attacks: each returns the objects that must stay open during the attack
 
 
 async def idle_connections(address: str, _methods: list[str]) -> object:
@@ -228,7 +228,7 @@ async def calls_without_request(address: str, methods: list[str]) -> object:
 
 
 async def half_requests(address: str, methods: list[str]) -> object:
-    """Send the larger half of the largest request to every method, and then nothing."""
+    """Send three quarters of a maximum-size request to every method, then stall."""
     request = message(bytes(MESSAGE_BYTES))[: MESSAGE_BYTES * 3 // 4]
 
     async def send(connection: Connection, method: str) -> None:
@@ -243,7 +243,7 @@ async def half_requests(address: str, methods: list[str]) -> object:
 async def empty_elements(address: str, methods: list[str]) -> object:
     """Send every method a request of nothing but empty elements.
 
-    It is the largest that a method for data reads, and a little too large for the others.
+    Data methods get the largest request that they accept. The others get one slightly above their limit.
     """
     async with Connection(address) as connection:
         for method in methods:

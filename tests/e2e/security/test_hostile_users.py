@@ -57,7 +57,7 @@ def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cl
             while not stop.wait(0.5):
                 with pytest.raises(InvalidSchemaChange, match="steps to compile"):
                     declare(attacker, "E", [_WIDE_RANGES + os.urandom(4).hex() for _ in range(500)])
-                with pytest.raises(grpc.RpcError, match="not a request"):
+                with pytest.raises(grpc.RpcError, match="could not decode the request"):
                     write(uncountable, metadata=[("authorization", f"Bearer {token}")], timeout=60)
 
         with ThreadPoolExecutor(1) as threads:
@@ -96,7 +96,7 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
                 60,
                 "the node distrusts the token",
             )
-            # The stream has its grace, but it gives no records.
+            # The stream stays open during its grace period, but the view returns no records.
             assert view.is_active()
             with pytest.raises(grpc.RpcError, match="no leader"):
                 RecordsStub(channel).Get(read_in_view, metadata=metadata, timeout=60)

@@ -43,7 +43,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
         yield client
 
 
-def test_an_unknown_database(cluster: Cluster, client: Client, tmp_path: Path) -> None:
+def test_unknown_database_is_rejected(cluster: Cluster, client: Client, tmp_path: Path) -> None:
     with pytest.raises(errors.UnknownDatabase, match="atlantis"):
         client.raw.get_definition("atlantis")
     target = tmp_path / "out.json.gz"
@@ -52,19 +52,19 @@ def test_an_unknown_database(cluster: Cluster, client: Client, tmp_path: Path) -
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_unknown_class(client: Client) -> None:
+def test_unknown_class_is_rejected(client: Client) -> None:
     with pytest.raises(errors.UnknownClass, match="Ghost"):
         client.database(DATABASE).write([create({"a": 1}, class_name="Ghost")])
     with pytest.raises(errors.UnknownClass, match="Ghost"):
         list(client.database(DATABASE).scan(class_name="Ghost"))
 
 
-def test_an_unknown_node(cluster: Cluster) -> None:
+def test_unknown_node_is_rejected(cluster: Cluster) -> None:
     refused(quiesce("backup", "--node", "9", "--coordinator", cluster.coordinator_address), reasons.unknown_node, "9")
     refused(quiesce("nodes", "drain", "9", "--for", "10s", "--cluster", cluster.addresses), reasons.unknown_node, "9")
 
 
-def test_an_unknown_snapshot(cluster: Cluster, tmp_path: Path) -> None:
+def test_unknown_snapshot_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     answer = quiesce("snapshots", "show", "20000101T000000Z-00000000", "--coordinator", cluster.coordinator_address)
     refused(answer, errors.UnknownSnapshot, "20000101T000000Z-00000000")
 
@@ -86,12 +86,12 @@ def test_a_duplicate_key_refuses_the_whole_batch(client: Client) -> None:
     assert contents(client) == before
 
 
-def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
+def test_oversized_record_is_rejected_by_client_and_server(cluster: Cluster, client: Client) -> None:
     before = contents(client)
     large = b'{"@class":"Person","number":900,"text":"' + b"x" * (100 << 20) + b'"}'
     with raises_error(reasons.record_too_large, match=str(RECORD_BYTES)):
         client.database(DATABASE).write([create(large, class_name="Person")])
-    # One that does not use the client library is stopped at the door.
+    # The server also rejects the request if the caller bypasses the client library.
     request = records_pb2.WriteRequest(database=DATABASE, operations=[create(large, class_name="Person")])
     with blocking_channel(cluster.members[cluster.leader()]) as channel, pytest.raises(grpc.RpcError) as refusal:
         records_pb2_grpc.RecordsStub(channel).Write(request, timeout=60)
@@ -127,7 +127,7 @@ def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client
     assert "broken" not in [database.name for database in client.raw.list_databases(all=True)]
 
 
-def test_a_repository_that_cannot_be_written(cluster: Cluster) -> None:
+def test_backup_to_unwritable_repository_fails_cleanly(cluster: Cluster) -> None:
     file = cluster.directory / "a-file"
     file.write_text("not a directory")
     answer = quiesce("backup", "--repository", "unusable", "--coordinator", cluster.coordinator_address)
@@ -137,7 +137,7 @@ def test_a_repository_that_cannot_be_written(cluster: Cluster) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small file system is mounted, which only root may")
 @pytest.mark.promise("P12", fault="a full repository")
-def test_a_repository_that_is_full(cluster: Cluster, client: Client) -> None:
+def test_backup_to_full_repository_fails_cleanly(cluster: Cluster, client: Client) -> None:
     client.create_database("bulk")
     noise = [create({"noise": os.urandom(48_000)}, class_name="V") for _ in range(100)]
     client.database("bulk").write(noise)
@@ -162,7 +162,7 @@ def in_rotation(cluster: Cluster) -> None:
     cluster.wait_until_serving(timeout_s=20)
 
 
-def test_a_port_in_use(tmp_path: Path) -> None:
+def test_daemons_report_port_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", *free_ports(1)))
         taken.listen()
@@ -185,7 +185,7 @@ def test_a_port_in_use(tmp_path: Path) -> None:
         )
 
 
-def test_unreachable_address() -> None:
+def test_commands_report_unreachable_address() -> None:
     (port,) = free_ports(1)
     refused(quiesce("databases", "--cluster", f"127.0.0.1:{port}"), errors.NoAnswer, str(port))
     refused(quiesce("backup", "--coordinator", f"127.0.0.1:{port}"), errors.Unavailable, str(port))

@@ -1,4 +1,4 @@
-"""Strangers and users without rights can do nothing, whichever method they call."""
+"""Unauthenticated callers and users without rights can do nothing, whichever method they call."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
             client.users.revoke_tokens("ada")
 
             def refused() -> bool:
-                """Whether the node that is asked next, each in its turn, refuses the token."""
+                """Return whether the next node in the client's rotation rejects the token."""
                 try:
                     ada.users.who_am_i()
                 except NotAuthenticated:
@@ -187,11 +187,15 @@ def test_a_support_bundle_has_no_secrets_and_no_data(
     wrong.write_text('repository = "s3://key:canary-in-an-address@bucket/shop"\n')
     log = tmp_path / "proxy.log"
     log.write_text(f"Authorization: Bearer {token}\n{(certificates / 'tls.key').read_text()}\nlast line")
+    same_name_log = tmp_path / "other-host" / "proxy.log"
+    same_name_log.parent.mkdir()
+    same_name_log.write_text("other proxy")
     silent = next(node for node in cluster.followers() if node != 1)
     cluster.nodes[silent].kill()
 
     bundle = tmp_path / "shop.tar.gz"
-    options = ("--config", str(node), "--config", str(wrong), "--log", str(cluster.directory), "--log", str(log))
+    options = ["--config", str(node), "--config", str(wrong)]
+    options += [f"--log={path}" for path in (cluster.directory, log, same_name_log)]
     answer = quiesce("support-bundle", str(bundle), *options, "--coordinator", cluster.coordinator_address)
     assert answer.code == 0, answer.error
     shutil.unpack_archive(bundle, tmp_path / "unpacked", "gztar")
@@ -200,9 +204,10 @@ def test_a_support_bundle_has_no_secrets_and_no_data(
     key = (certificates / "tls.key").read_text().splitlines()[1]
     for name, text in texts.items():
         assert not any(secret in text for secret in ("canary", token, key)), name
-    assert f"Node {silent} at {cluster.members[silent]} does not answer" in texts["doctor.txt"]
+    assert f"Node {silent} at {cluster.members[silent]} is unreachable" in texts["doctor.txt"]
     assert f"nodes/{silent}.json" in texts["missing.json"]
     assert "last line" in texts["logs/proxy.log"]
+    assert any("other proxy" in text for text in texts.values())
     assert "listening" in texts["logs/node-1.log"]
     assert json.loads(texts["configuration/node-1.json"])["data"] == str(cluster.data(1))
     assert {"nodes/1.json", "backups.json", "policies.json", "host.txt"} <= set(texts)

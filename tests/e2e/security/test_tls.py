@@ -73,8 +73,8 @@ def refused_with(cluster: Cluster, ca: str | Path, reason: str) -> bool:
 
 def test_clients_without_the_authority_are_refused_with_the_reason(cluster: Cluster, tmp_path: Path) -> None:
     create_authority(tmp_path)
-    for authority, reason in (("", "set QUIESCE_CA"), (tmp_path / "ca.crt", "not from the trusted authority")):
-        # The client cannot say more than what it has found out in its time.
+    for authority, reason in (("", "set QUIESCE_CA"), (tmp_path / "ca.crt", "not issued by the trusted authority")):
+        # Retry, because the client may time out before it has diagnosed the cause.
         until(partial(refused_with, cluster, authority, reason), 10, f"a client is refused: {reason}")
 
 
@@ -88,7 +88,7 @@ def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(clu
     node.arguments[option] = str(tmp_path / "daemon")
     node.kill()
     node.start()
-    until(lambda: "its certificate is refused" in node.log.read_text(), 30, "node 3 names the reason")
+    until(lambda: "the peer's certificate was rejected" in node.log.read_text(), 30, "node 3 names the reason")
     node.kill()
     node.arguments[option] = str(tmp_path / "node-2")
     node.start()

@@ -156,7 +156,7 @@ def test_a_guesser_gains_nothing_from_the_cache_and_does_not_lock_out_the_owner(
     assert site.wait_for_entry("", "Users/LogIn", name="absent").source == f"{_ATTACKER} via 127.0.0.1"
 
 
-def test_strangers_get_little(site: AttackedSite) -> None:
+def test_unauthenticated_callers_cannot_exhaust_web_server(site: AttackedSite) -> None:
     reserve_connection_limit()
     assert site.ask("GET", "/listDatabases")[0] == 401
     assert json.loads(site.ask("GET", "/listDatabases", Authorization=format_basic("eve"))[1])["databases"] == ["mine"]
@@ -168,13 +168,13 @@ def test_strangers_get_little(site: AttackedSite) -> None:
         for _ in range(2 * HTTP_CONNECTIONS):
             attack.enter_context(socket.create_connection(("127.0.0.1", site.port), 60, (_ATTACKER, 0)))
         site.check_users_are_served()
-        # Behind a proxy, users and strangers have the same address.
+        # Behind a proxy, users and attackers have the same address.
         site.check_users_are_served(_ATTACKER)
         assert len(list(Path(f"/proc/{site.web.pid}/fd").iterdir())) < HTTP_CONNECTIONS + 100
 
 
 @pytest.mark.promise("P22", fault="costly queries through HTTP")
-def test_a_reader_cannot_take_the_memory(site: AttackedSite) -> None:
+def test_query_cannot_exhaust_web_server_memory(site: AttackedSite) -> None:
     def read_peak_mib() -> int:
         status = Path(f"/proc/{site.web.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) >> 10
@@ -201,7 +201,7 @@ def test_uploads_need_the_right_and_leave_room_for_the_administrator(site: Attac
         refused = attack.enter_context(
             site.begin_upload("/import/mine", 9, Authorization=format_basic("eve")).getresponse()
         )
-        assert b"lacks the right schema" in refused.read()
+        assert b"needs the access right `schema`" in refused.read()
         assert site.ask("GET", "/connect/mine", Authorization=format_basic("dev"))[0] == 204
         for _ in range(2 * HTTP_IMPORTS_EXPORTS):
             attack.callback(site.begin_upload("/import/mine", 9, Authorization=format_basic("dev")).close)
@@ -211,7 +211,7 @@ def test_uploads_need_the_right_and_leave_room_for_the_administrator(site: Attac
         assert site.ask("GET", f"/export/{DATABASE}", Authorization=format_basic("bob"))[0] == 200
 
 
-def test_the_audit_log_has_effects_and_exports_and_a_flood_adds_little(site: AttackedSite, tmp_path: Path) -> None:
+def test_audit_log_records_changes_and_exports_and_resists_flooding(site: AttackedSite, tmp_path: Path) -> None:
     site.wait_for_entry(None, "Users/Create", name="dev", roles="developer", databases="mine")
     assert site.ask("GET", "/export/mine", Authorization=format_basic("eve"))[0] == 200
     exported = site.wait_for_entry("eve", "Records/Scan", database="mine", whole_database="true")

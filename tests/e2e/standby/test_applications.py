@@ -137,7 +137,7 @@ def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Clust
 
         # Its coordinator still works.
         wait_until_restorable(primary)
-        assert "has replaced it" in " ".join(Shop(primary).try_run("status").output.split())
+        assert "replaced it." in " ".join(Shop(primary).try_run("status").output.split())
         standby.kill()
         Shop(primary).run("standby", "demote", "--cancel", "--force", "--yes")
         write_number(left_behind, 5)

@@ -55,8 +55,8 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
 
         output = " ".join(Shop(standby).run(*_PROMOTE).split())
         assert "Repository `lost` could not be read" in output
-        assert "The primary may still run" in output
-        assert output.count("was cut in the middle") == 1
+        assert "The primary may still be running" in output
+        assert output.count("is only partially applied") == 1
         with standby.client() as client:
             assert contents(client) == archived_contents
             client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version - 1)])

@@ -87,14 +87,18 @@ def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> 
         assert "2 records" in old.run(*restore, "--at", "end")
 
 
-def test_writes_of_a_split_brain_are_read_only_by_name(tmp_path: Path) -> None:
+def test_reading_split_brain_writes_requires_source_cluster(tmp_path: Path) -> None:
     """The standby follows a copy, and cannot reach the first repository."""
     copy = str(tmp_path / "copy")
     with open_shop(tmp_path / "old", coordinator_options={"repositories": f"offsite={copy}"}) as old:
         old_id = read_id(old)
         old.insert("a")
         old.run("policies", "update", CONTINUOUS_POLICY, "--copy-to", "offsite")
-        wait_for_report(old.cluster, lambda report: report.archive.copies[0].periods, "the copy has changes")
+        wait_for_report(
+            old.cluster,
+            lambda report: report.archive.copies and report.archive.copies[0].periods,
+            "the copy has changes",
+        )
         with open_standby(tmp_path / "new", copy, size=1) as cluster:
             new = Shop(cluster)
             old.cluster.coordinator.stop()
@@ -117,7 +121,7 @@ def test_writes_of_a_split_brain_are_read_only_by_name(tmp_path: Path) -> None:
         check_refused(old, old_id, "restore", "--at", "end", "--repository", old.address, "--data", "restored")
 
 
-def test_trial_beside_idle_production_needs_a_choice(tmp_path: Path) -> None:
+def test_restore_source_is_ambiguous_after_trial_restore_of_idle_cluster(tmp_path: Path) -> None:
     with open_shop(tmp_path / "production") as production:
         production.insert("a")
         # The archive now stands still, as it does between two idle files.

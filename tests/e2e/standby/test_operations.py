@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import time
 from collections.abc import Iterator
 from copy import copy
 from pathlib import Path
@@ -13,15 +12,15 @@ import pytest
 from dev.harness.daemon import Daemon
 from dev.harness.standby import wait_for_standby
 from dev.harness.waiting import until
-from quiesce.rpc.tls import RELOAD_INTERVAL_S
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import (
     DAILY,
     DATABASES,
     POLICY,
     Production,
-    has_window,
+    has_copy_window,
     turn_on_in_production,
+    wait_for_certificate_reload,
     wait_for_site_archive,
 )
 from tests.support.e2e.site_data import create_token, write_person
@@ -64,7 +63,7 @@ def primary(reader: ProductionReader, tmp_path: Path) -> Production:
 
 
 def wait_for_copy(site: Production) -> None:
-    until(lambda: has_window(site.read_status()["archive"]["copies"][0]), 60, "the copy has changes", every_s=1)
+    until(lambda: has_copy_window(site.read_status()), 60, "the copy has changes", every_s=1)
 
 
 def prepare_standby(site: Production, host: int, directory: str) -> str:
@@ -121,11 +120,6 @@ def test_commands_before_and_after_the_loss_of_the_first_site(
     assert "--repository offsite" in prepare_standby(site, 3, "back")
 
 
-def wait_for_certificate_reload() -> None:
-    """Let the daemons' cached certificates expire. Unlike an operator, a test reaches the next step within a second."""
-    time.sleep(RELOAD_INTERVAL_S)
-
-
 def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, primary: Production) -> None:
     site = reader.site
     authorities = (site.operator / "shop/certs", site.operator / "shop-standby/certs")
@@ -167,7 +161,7 @@ def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, pr
     with site.connect_application(2) as client:
         write_person(client, 100)
     site.run("policies", "update", POLICY, "--resume")
-    reader.wait_for("quiesce --context shop status", "has replaced it")
+    reader.wait_for("quiesce --context shop status", "replaced it")
     wait_for_site_archive(site)
     wait_for_copy(site)
     check_refusals(site, "shop", site.read_status()["cluster_id"])

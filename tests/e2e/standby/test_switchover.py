@@ -106,7 +106,7 @@ def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Clus
     writers = switch_under_load(primary, standby, 1_000_000)
     assert "has taken over" in read_refusal(primary, "standby", "demote", "--cancel")
     restore = ("restore", "--repository", str(primary.repository), "--data", "restored", "--dry-run", "--at", "end")
-    assert "has no snapshot here yet" in read_refusal(primary, *restore)
+    assert "has no snapshot in this repository yet" in read_refusal(primary, *restore)
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
     wait_until_restorable(standby)
     Shop(standby).run("snapshots", "show", "latest", "--repository", str(primary.repository))
@@ -117,7 +117,7 @@ def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Clus
 
 
 @pytest.mark.promise("P21", fault="the coordinator is killed at each step of a switchover")
-def test_each_step_can_be_killed_and_repeated(primary: Cluster, standby: Cluster) -> None:
+def test_switchover_can_be_retried_after_a_crash_at_each_step(primary: Cluster, standby: Cluster) -> None:
     """cloudnative-pg/cloudnative-pg#11074."""
     for failpoint in _FAILPOINTS:
         kill_during(primary, failpoint, "demote", "--yes")
@@ -130,7 +130,7 @@ def test_each_step_can_be_killed_and_repeated(primary: Cluster, standby: Cluster
     for failpoint in _FAILPOINTS:
         kill_during(standby, failpoint, "promote", "--after", token)
         if failpoint == _FAILPOINTS[0]:
-            wait_for_condition(standby, Kind.STANDBY_STOPPED, "Repeat the promotion")
+            wait_for_condition(standby, Kind.STANDBY_STOPPED, "To finish the promotion, run it again")
         assert "has taken over" in read_refusal(primary, "standby", "demote", "--cancel")
     Shop(standby).run("standby", "promote", "--after", token)
     assert (accepts_writes(primary), accepts_writes(standby)) == (False, True)
@@ -174,7 +174,7 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
         assert accepts_writes(standby)
         (tmp_path / "away").rename(primary.repository)
     until(lambda: not accepts_writes(primary), 90, "the old primary is fenced", every_s=1)
-    wait_for_condition(primary, Kind.CLUSTER_DEMOTED, "has replaced it")
+    wait_for_condition(primary, Kind.CLUSTER_DEMOTED, "replaced it.")
     assert Kind.STATE_UNKNOWN not in {condition.kind for condition in read_report(primary).conditions}
     wait_until_restorable(primary)
     old_id = read_newest_status(primary).cluster_id
@@ -187,7 +187,7 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
     )
     assert all(str(rid) in differences.output for rid in late_ids), differences
 
-    # The way back. The late writes of the old primary are no reason to ask.
+    # Fail back. The old primary's late writes must not make the choice of source ambiguous.
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
     wait_until_restorable(standby)
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
@@ -213,10 +213,10 @@ def test_standby_needs_no_right_to_write_before_its_promotion(tmp_path: Path) ->
             assert accepts_writes(primary)
             wait_for_standby(primary, standby)
             Shop(standby).wait_for_conditions()
-            assert "makes no backups" in Shop(standby).try_run("doctor").output
+            assert "takes no backups" in Shop(standby).try_run("doctor").output
             assert {method for method, _ in proxy.requests} <= {"GET", "HEAD"}
             # Without its marker, the demotion could still be cancelled.
-            assert "denies this" in read_refusal(standby, "standby", "promote", "--after", demote(primary))
+            assert "denied access" in read_refusal(standby, "standby", "promote", "--after", demote(primary))
             assert not accepts_writes(standby)
             # This one cannot fence the old primary, so it must raise an alarm.
             Shop(standby).run("standby", "promote", "--force", "--yes")
@@ -236,14 +236,14 @@ def test_forced_promotion_warns_while_the_archive_advances(standby: Cluster) -> 
     try:
         question = terminal.expect("Continue?")
         assert "Later writes may be lost" in question
-        assert "The primary may still run" in question
+        assert "The primary may still be running" in question
         terminal.type("n\n")
         terminal.expect("Nothing was changed")
     finally:
         terminal.close()
     assert not accepts_writes(standby)
-    assert "makes no backups" in read_refusal(standby, "backup")
-    assert "addresses of the primary" in read_refusal(standby, "history", "--database", DATABASE)
+    assert "backups are not allowed" in read_refusal(standby, "backup")
+    assert "Connect to the primary cluster" in read_refusal(standby, "history", "--database", DATABASE)
 
 
 def test_primary_obeys_only_a_marker_that_is_signed_for_it(primary: Cluster) -> None:

@@ -57,7 +57,11 @@ def first_site(tmp_path: Path, receiver: HttpReceiver) -> Iterator[Shop]:
     with open_shop(tmp_path / "first", repositories=["offsite"], metrics=True, coordinator_options=options) as shop:
         shorten_waits(shop.cluster)
         shop.run("policies", "update", CONTINUOUS_POLICY, "--copy-to", "offsite", "--retry-pause", "1h")
-        wait_for_report(shop.cluster, lambda report: report.archive.copies[0].HasField("restorable"), "the copy")
+        wait_for_report(
+            shop.cluster,
+            lambda report: report.archive.copies and report.archive.copies[0].HasField("restorable"),
+            "the copy is restorable",
+        )
         yield shop
 
 
@@ -132,6 +136,6 @@ def test_old_primary_never_says_to_stop_its_successor(primary: Cluster, standby:
     def knows_successor() -> bool:
         output = Shop(primary).try_run("status").output
         assert "Stop that cluster" not in output
-        return "has replaced it" in output
+        return "replaced it." in output
 
     until(knows_successor, 60, "the old primary is fenced", every_s=0.5)

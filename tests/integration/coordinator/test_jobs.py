@@ -89,7 +89,7 @@ def build_job(kind: str, **fields: Any) -> Job:
 @pytest.mark.parametrize("end", ["die", "stop", "goes on unaware"])
 async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) -> None:
     site = Site(tmp_path)
-    # With such a lease, only the cluster can tell it that it is replaced.
+    # The lease never expires locally, so the coordinator learns of the takeover only from the cluster.
     old = await site.start_coordinator(ttl_ms=1 << 40)
     job_id = await old.jobs.start(build_job(kind))
     watcher = asyncio.create_task(old.wait_for_end(job_id))
@@ -147,5 +147,5 @@ async def test_each_kind_has_its_rights(
 
 async def test_leader_loop_that_returns_ends_the_daemon(tmp_path: Path) -> None:
     coordinator = await Site(tmp_path).start_coordinator()
-    with pytest.raises(AssertionError, match="has returned"):
+    with pytest.raises(AssertionError, match="returned unexpectedly"):
         await run_while_leading(coordinator.leadership, [AsyncMock()])

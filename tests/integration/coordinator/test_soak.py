@@ -41,7 +41,7 @@ MINUTE = 60_000
 HOUR = 60 * MINUTE
 DAY = 24 * HOUR
 START = 1_795_000_000_000 // DAY * DAY
-# A thousand in the product; fewer here, so that after two days the oldest go.
+# Lower than the production limit, so that old jobs are pruned after two days.
 KEPT = 40
 DEADLINES = JobTimeouts(
     lease_ms=30 * MINUTE,
@@ -91,13 +91,13 @@ def unix_ms() -> int:
 
 @dataclass(frozen=True)
 class ResourceUsage:
-    """What there is at the end of a day."""
+    """Resource usage at the end of a simulated day."""
 
     jobs: int
     policies: int
     bytes: int
     largest: int
-    # Pieces of memory that Python has handed out, whatever for.
+    # The number of memory blocks that the interpreter has allocated.
     blocks: int
     objects: Counter[str]
 
@@ -124,7 +124,7 @@ async def simulate_week(
 ) -> tuple[list[ResourceUsage], list[BackupPolicy], Counter[str], int]:
     repository = open_repository(location)
     published = 0
-    # Seconds in the product, and a renewal each: a week of them would take most of the time of this test.
+    # Use a long lease, because a week of renewals every few seconds would dominate the test's run time.
     leading = LeadingJobs(cluster, timeouts=DEADLINES, ttl_ms=2 * HOUR, repository=location)
     context = make_context(cluster, leading.snapshots, unix_ms)
     leadership = leading.leadership
@@ -149,7 +149,7 @@ async def simulate_week(
         return not any(is_running(job) or jobs.find_runner(job.id) for job in await jobs.list_jobs())
 
     running = asyncio.create_task(scheduler.run())
-    sights = []
+    daily_usage = []
     for day in range(1, 8):
         while unix_ms() < START + day * DAY:
             await asyncio.sleep(3_600)
@@ -160,7 +160,7 @@ async def simulate_week(
         for snapshot_id in repository.list_snapshot_ids():
             repository.objects.delete(format_manifest_name(snapshot_id))
             published += 1
-        sights.append(measure_usage(cluster))
+        daily_usage.append(measure_usage(cluster))
     assert published == ended["succeeded"]
     left = [entry.value for entry in await policies.list_policies()]
     assert not running.done()
@@ -170,16 +170,16 @@ async def simulate_week(
     await asyncio.gather(running, *works, return_exceptions=True)
     await cluster.async_client.close()
     await asyncio.sleep(60)
-    return sights, left, ended, len(asyncio.all_tasks())
+    return daily_usage, left, ended, len(asyncio.all_tasks())
 
 
 @pytest.fixture
 def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setitem(MAX_ENDED_JOBS, JOB_KIND_BACKUP, KEPT)
-    # Nobody else changes a policy here, and it wakes for what is due all the same.
+    # Polling can be rare, because policies do not change here and the scheduler still wakes when a run is due.
     monkeypatch.setattr(scheduler_module, "MAX_PAUSE_S", 1_800.0)
     monkeypatch.setattr(scheduler_module, "RETRY_PAUSE_S", 600.0)
-    # A second in the product: as with renewals, a week of them would take most of the time.
+    # Sampling every second, as in production, would dominate the test's run time.
     monkeypatch.setattr(impact_module, "PERIOD_S", 600.0)
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
@@ -194,33 +194,33 @@ async def test_resource_usage_stops_growing_with_ten_policies(tmp_path: Path) ->
     loop = asyncio.get_running_loop()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("time.time_ns", lambda: START * 10**6 + int(loop.time() * 1e9))
-        sights, policies, ended, tasks = await simulate_week(WeekCluster(tmp_path), new_repository(tmp_path))
-    # It was a week as weeks are: runs succeed, fail and are cancelled, and each policy has had its own.
+        daily_usage, policies, ended, tasks = await simulate_week(WeekCluster(tmp_path), new_repository(tmp_path))
+    # The week must be realistic: runs succeed, fail and are cancelled, and every policy runs.
     assert ended["succeeded"] > 100
     assert ended["failed"] > 10
     assert ended["cancelled"] > 1
     assert [policy.spec.name for policy in policies if UpkeepResults().has_alarm(policy)] == ["never-works"]
     late = [policy.spec.name for policy in policies if policy.backups.last_success_ms < START + 4 * DAY]
     assert late == ["never-works"]
-    # A run is named before it starts, so one may be there beyond those that are kept.
-    assert all(KEPT - 5 <= one.jobs <= KEPT + 1 for one in sights[2:])
-    assert all(one.policies == len(SPECS) for one in sights)
+    # A job is recorded before it starts, so the count may exceed the limit by one.
+    assert all(KEPT - 5 <= one.jobs <= KEPT + 1 for one in daily_usage[2:])
+    assert all(one.policies == len(SPECS) for one in daily_usage)
     assert all(len(policy.events) <= EVENT_LIMIT for policy in policies)
     # The histories of the policies are not full before the fifth day.
-    third = sights[2]
-    fifth = sights[4]
-    later = sights[3:]
+    third = daily_usage[2]
+    fifth = daily_usage[4]
+    later = daily_usage[3:]
     assert max(one.bytes for one in later) < 1.15 * third.bytes
-    assert max(one.largest for one in sights) < 16 << 10
-    assert max(one.blocks for one in later) < third.blocks + 2_500, [one.blocks for one in sights]
-    # Some 50 jobs lie between them: thirty pieces left behind by each would be seen. What tests before this one left
-    # running in the process allocates too, hundreds of them now and then.
-    assert sights[6].blocks < fifth.blocks + 1_500, [one.blocks for one in sights]
+    assert max(one.largest for one in daily_usage) < 16 << 10
+    assert max(one.blocks for one in later) < third.blocks + 2_500, [one.blocks for one in daily_usage]
+    # About 50 jobs run between these days, so a leak of 30 blocks per job is detected. The margin is needed
+    # because background work left by earlier tests sometimes allocates hundreds of blocks.
+    assert daily_usage[6].blocks < fifth.blocks + 1_500, [one.blocks for one in daily_usage]
     # Events may still grow, until the histories are full.
     event_type = f"{PolicyEvent.__module__}.{PolicyEvent.__qualname__}"
     for one in later:
         grown = {name: count for name, count in (one.objects - third.objects).items() if count > 20}
         assert grown.keys() <= {event_type}
         assert one.objects[event_type] <= EVENT_LIMIT * len(SPECS)
-    # The scheduler's own, which was cancelled, and this one.
+    # Only the cancelled scheduler task and the test's own task may remain.
     assert tasks <= 2

@@ -1,4 +1,4 @@
-"""A whole node in this process, with a real client: costly writes, and an apply that stands still."""
+"""An in-process node with a real client, under expensive writes and with a stalled apply thread."""
 
 from __future__ import annotations
 

@@ -61,14 +61,14 @@ def main(arguments: list[str]) -> int:
             reenter("tests.robustness.chaos", ["--inside", *arguments])
         network.make()
     except NamespacesUnavailable as error:
-        sys.stderr.write(f"no network namespaces here, so no nemesis: {error}\n")
+        sys.stderr.write(f"cannot run the chaos test without network namespaces: {error}\n")
         return NO_NAMESPACES
     seed = secrets.randbits(32) if options.seed is None else options.seed
-    directory = options.keep or Path(tempfile.mkdtemp(prefix="nemesis-"))
+    directory = options.keep or Path(tempfile.mkdtemp(prefix="chaos-"))
     directory.mkdir(parents=True, exist_ok=True)
     use_test_certificate(directory / "certificates")
     began = time.monotonic()
-    print(f"nemesis: {options.nodes} nodes, {options.minutes:g} minutes, seed {seed}, in {directory}", flush=True)
+    print(f"chaos test: {options.nodes} nodes, {options.minutes:g} minutes, seed {seed}, in {directory}", flush=True)
     with open_bucket(directory / "s3", network) if options.points else contextlib.nullcontext() as bucket:
         if bucket is not None:
             create_locked_repository(bucket, directory)
@@ -97,8 +97,8 @@ def _tell(outcome: RunResult, directory: Path, seed: int, seconds: float) -> int
         for text in outcome.violations[:_VIOLATIONS_SHOWN]:
             print(f"\n{text}")
         if len(outcome.violations) > _VIOLATIONS_SHOWN:
-            print(f"\nand {len(outcome.violations) - _VIOLATIONS_SHOWN} more, in nemesis.log")
-        lines = (directory / "nemesis.log").read_text().splitlines()
+            print(f"\nand {len(outcome.violations) - _VIOLATIONS_SHOWN} more, in chaos.log")
+        lines = (directory / "chaos.log").read_text().splitlines()
         print("\nthe last faults:", *lines[-_FAULTS_SHOWN:], sep="\n  ")
         return WRONG
     if outcome.shortcomings:

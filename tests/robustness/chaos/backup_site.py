@@ -35,7 +35,7 @@ class FailingBucket:
 def open_bucket(directory: Path, network: Network) -> Iterator[FailingBucket]:
     """Run a bucket with object lock during the block."""
     with running_s3(directory) as server, running_proxy(server.endpoint, host=network.address(CLIENTS)) as proxy:
-        addresses = (server.address("nemesis", endpoint, LOCKED_BUCKET) for endpoint in (proxy.endpoint, ""))
+        addresses = (server.address("chaos", endpoint, LOCKED_BUCKET) for endpoint in (proxy.endpoint, ""))
         yield FailingBucket(server, proxy, *addresses)
 
 

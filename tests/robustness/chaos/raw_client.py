@@ -76,7 +76,7 @@ class RawClient:
 
     async def open_session(self, node: int, timeout_s: float = 3.0) -> OpenSessionResponse:
         address = self._addresses[node]
-        request = records_pb2.OpenSessionRequest(client="nemesis")
+        request = records_pb2.OpenSessionRequest(client="chaos")
         return await self._connections.call(address, rpc.Records.OpenSession.with_request(request), timeout_s)
 
     async def scan(

@@ -66,7 +66,7 @@ async def run(
     """
     daemons = NamespacedCluster(directory, network, nodes, build_coordinator_options(bucket))
     cluster = Nodes(daemons)
-    recorder = Recorder(directory / "nemesis.log")
+    recorder = Recorder(directory / "chaos.log")
     watch = NodeMonitor(cluster, recorder, DATABASE)
     world = WorkloadContext(seed, cluster, recorder, watch)
     site = BackupSite(daemons, recorder, bucket)

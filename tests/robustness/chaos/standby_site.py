@@ -50,7 +50,7 @@ class StandbySite:
         options = {"repository": bucket.address}
         self._cluster = NamespacedCluster(directory, primary.network, STANDBY_NODES, options, places)
         # The sites have different log indexes, but a violation at either one ends the run.
-        self.recorder = Recorder(directory / "nemesis.log")
+        self.recorder = Recorder(directory / "chaos.log")
         self.recorder.violations = recorder.violations
         self.recorder.violated = recorder.violated
         self.nodes = Nodes(self._cluster)

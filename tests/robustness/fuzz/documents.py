@@ -56,7 +56,7 @@ def check(data: bytes) -> None:
     records = [ExportedRecord(14, 0, 1, DOCUMENT, body, 0)]
     _native.maybe_dated(records)
     _native.maybe_untyped_links(records, DOCUMENT)
-    _KNOWN.look(records, DOCUMENT, closely=False)
+    _KNOWN.find_suspects(records, DOCUMENT, suspect_all_links=False)
     _native.excessive_number(body)
     cleaned_body = _native.remove_invalid_keys(body)
     record = Record(cluster=14, version=1, kind=DOCUMENT, body=body)

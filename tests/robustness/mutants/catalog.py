@@ -241,7 +241,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "file-content-is-never-synced",
         breaks="a power cut empties contexts, keys and the files of hosts",
-        kill=f"{_POWER_CUTS}/test_commands.py::test_cut_leaves_no_dead_end[ext4-init]",
+        kill=f"{_POWER_CUTS}/test_commands.py::test_command_can_be_rerun_after_power_cut[ext4-init]",
         where="quiesce_core.base.durable_files:AtomicFile.publish",
         changes={"os.fsync(self.file.fileno())": "pass"},
     ),
@@ -279,7 +279,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a large batch is missing in the next snapshot",
         kill="pytest tests/unit/nodes/state/test_plain_writes.py -k native_code_matches",
         where="quiesce_node.state.writes.applier:_try_native_creates",
-        changes={"(next_position - 1 >> PAGE_SHIFT) + 1": "(position >> PAGE_SHIFT) + 1"},
+        changes={"last_page + 1": "first_page + 1"},
     ),
     Mutant(
         "new-link-stamps-no-page",
@@ -337,7 +337,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="after a takeover, a job ignores that its snapshot is published",
         kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
         where="quiesce_coordinator.jobs.backup.attempt:BackupAttempt.clean_up_after_takeover",
-        changes={"await self._settle()": "self._backup.ClearField('publication')"},
+        changes={"await self._settle_publication()": "self._backup.ClearField('publication')"},
     ),
     # P4: Never weaker.
     Mutant(
@@ -351,7 +351,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-common-bug-stops-all-replicas",
         breaks="a bug in all workers takes replicas out of service",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k mismatch_names_a_node",
-        where="quiesce_coordinator.jobs.backup.replicas:compare_replicas",
+        where="quiesce_coordinator.jobs.backup.replicas:_list_diverged_nodes",
         changes={"result.mismatched and agreeing": "result.mismatched"},
     ),
     # P5: Verified by replicas.
@@ -388,7 +388,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "reads-are-not-planned",
         breaks="the restore of an incremental snapshot needs a request for each page",
-        kill="pytest tests/unit/core/repository/test_recovery_point.py -k follow_the_packs",
+        kill="pytest tests/unit/core/repository/test_recovery_point.py -k scales_with_packs",
         where="quiesce_core.repository.snapshots.pack_reads:plan_reads",
         changes={"frame.offset - reads[-1].end <= MAX_GAP_BYTES": "False"},
     ),
@@ -439,7 +439,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "pruner-looks-before-it-announces",
         breaks="retention deletes change files under a running restore",
-        kill="pytest tests/unit/core/repository/test_archive_upkeep.py -k announcement",
+        kill="pytest tests/unit/core/repository/test_archive_upkeep.py -k while_pruning_starts",
         where="quiesce_core.repository.maintenance.archive_upkeep:prune_archive",
         changes={"_find_first_pinned_group(archive, now_ms, first_group) < first_group": "False"},
     ),
@@ -609,9 +609,9 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "archiver-mixes-two-histories",
         breaks="a cluster that was set back continues the archive of its lost writes",
-        kill="pytest tests/unit/coordinator/archive/test_archiver.py -k set_back",
-        where="quiesce_coordinator.cluster_state.change_log:has_diverged",
-        changes={"archived.digest() != committed.digest()": "False"},
+        kill="pytest tests/unit/coordinator/archive/test_archiver.py -k rolled_back_cluster",
+        where="quiesce_coordinator.cluster_state.change_log:_differs_from_change_log",
+        changes={"tail.digest != committed.digest()": "False"},
     ),
     Mutant(
         "archiver-trusts-one-replica",
@@ -623,7 +623,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "overwriting-server-is-accepted",
         breaks="two archivers overwrite the change files of each other",
-        kill="pytest tests/integration/core/repository/test_store_contract.py -k server_that_overwrites",
+        kill="pytest tests/integration/core/repository/test_store_contract.py -k without_conditional_writes",
         where="quiesce_core.repository.storage.bucket:BucketStore.check_initializable",
         changes={'is_overwritten = self.put_if_absent(probe_name, b"")': "is_overwritten = False"},
     ),
@@ -653,7 +653,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "a-resumed-policy-looks-healthy",
         breaks="a pause or a new schedule hides that the newest snapshot is too old",
-        kill="pytest tests/unit/coordinator/health/test_rules.py -k only_a_snapshot",
+        kill="pytest tests/unit/coordinator/health/test_rules.py -k does_not_clear_snapshot_too_old",
         where="quiesce_coordinator.health.rules:_check_backups",
         changes={"backups.last_success_ms or backups.since_ms": "max(backups.last_success_ms, backups.since_ms)"},
     ),
@@ -682,7 +682,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "undo-trusts-the-archive-alone",
         breaks="an undo loses a write of the last seconds",
-        kill="pytest tests/integration/core/recovery/test_undo.py -k archive_lacks",
+        kill="pytest tests/integration/core/recovery/test_undo.py -k unarchived_writes",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"list_different(current, reversal.latest)": "[]"},
     ),

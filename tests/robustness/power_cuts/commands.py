@@ -177,7 +177,7 @@ COMMANDS = {
     "authority-rotation": Command(
         "certs rotate --directory work/certs",
         _check_rotation,
-        finished="two authorities already",
+        finished="already contains two authorities",
         before=(_CREATE_AUTHORITY, _ISSUE),
     ),
     "authority-from-kit": Command(
@@ -188,7 +188,7 @@ COMMANDS = {
     "repository": Command(
         _CREATE_REPOSITORY,
         lambda workspace: _check_keys(workspace, "work/cluster.key", "home/recovery.key"),
-        finished="there is a repository already",
+        finished="a repository already exists",
     ),
     "new-key": Command(
         "repository keys add backups/shop home/keys/auditor.key --label auditor",

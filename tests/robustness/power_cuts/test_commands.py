@@ -48,7 +48,9 @@ def test_everything_is_synced(command: Command, workspace: Workspace, monitor: S
 
 
 @pytest.mark.timeout(1_800)
-def test_cut_leaves_no_dead_end(command: Command, workspace: Workspace, machine: Machine, monitor: SyncMonitor) -> None:
+def test_command_can_be_rerun_after_power_cut(
+    command: Command, workspace: Workspace, machine: Machine, monitor: SyncMonitor
+) -> None:
     for name in DISKS:
         machine.add_disk(workspace.root / name)
     reset_disks(command, workspace, machine)

@@ -30,7 +30,9 @@ _CUTS = [
 
 
 @pytest.mark.parametrize(("pattern", "number"), sample(_CUTS, len(_CUTS)))
-def test_up_can_be_repeated(machine: Machine, monitor: SyncMonitor, tmp_path: Path, pattern: str, number: int) -> None:
+def test_up_can_be_rerun_after_power_cut(
+    machine: Machine, monitor: SyncMonitor, tmp_path: Path, pattern: str, number: int
+) -> None:
     data = machine.add_disk(tmp_path / "work") / "shop"
     home = machine.add_disk(tmp_path / "home")
     port = free_port_range(4)

@@ -56,7 +56,7 @@ def _report(results: Iterable[Result], steps: int, most_failures: int) -> int:
         counts += result.counts
         if result.broken is not None:
             failed += 1
-            print(f"\nseed {result.seed} broke a promise at step {result.step}, the {done}. seed:\n  {result.broken}")
+            print(f"\nseed {result.seed} broke a promise at step {result.step} (seeds run: {done}):\n  {result.broken}")
             print(f"  faults: {generate_plan(result.seed).faults}")
             command = f"python -m tests.robustness.simulation --first {result.seed} --seeds 1 --steps {steps} --trace"
             print(f"  again:  {command}\n", flush=True)

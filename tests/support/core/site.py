@@ -152,7 +152,8 @@ class Site(SqlDatabase):
         return problems - {""}
 
     def find_broken_edges(self) -> set[str]:
-        return {problem for problem in self.find_problems() if re.search(r"`(out|in)(_\w*)?`|its end", problem)}
+        edge_problem = re.compile(r"`(out|in)(_\w*)?`|does not link back to this edge")
+        return {problem for problem in self.find_problems() if edge_problem.search(problem)}
 
     @cached_property
     def _blocking_client(self) -> Client:

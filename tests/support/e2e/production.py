@@ -23,6 +23,7 @@ from dev.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.tls import RELOAD_INTERVAL_S
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.server.daemon_certificate import DaemonCertificate
 from tests.support.e2e.people import make_database
@@ -234,9 +235,23 @@ def turn_on_in_production(site: Production) -> None:
     wait_for_site_archive(site)
 
 
+def wait_for_certificate_reload() -> None:
+    """Let the daemons' cached certificates expire. Unlike an operator, a test reaches the next step within a second."""
+    time.sleep(RELOAD_INTERVAL_S)
+
+
 def has_window(archive: dict[str, Any] | None) -> bool:
     """Return whether an archive in the JSON of `quiesce status` has times that can be restored."""
     return archive is not None and any(not period["gap"] for period in archive["periods"])
+
+
+def has_copy_window(status: dict[str, Any]) -> bool:
+    """Return whether the first archive copy in the JSON of `quiesce status` has a recovery window.
+
+    If no coordinator responds in time, the command prints a fallback report, which has no archive or copies.
+    """
+    archive = status["archive"]
+    return bool(archive and archive["copies"]) and has_window(archive["copies"][0])
 
 
 def wait_for_site_archive(site: Production) -> None:

@@ -12,7 +12,7 @@ from quiesce_core.snapshot.pages import compute_table_content_id
 from quiesce_node.store import CheckpointReader
 from quiesce_node.store.store import find_current_directory
 from quiesce_node.worker.walk import compute_store_table
-from tests.support.e2e.production import Production, has_window, turn_on_in_production
+from tests.support.e2e.production import Production, has_copy_window, turn_on_in_production
 
 
 def compute_content_id(data: Path) -> str:
@@ -27,7 +27,7 @@ def compute_content_id(data: Path) -> str:
 def open_second_site(primary: Production, directory: Path, *init_arguments: str, size: int = 1) -> Iterator[Production]:
     """Turn on continuous backup, and run a standby with `size` hosts and an operator of its own during the block."""
     turn_on_in_production(primary)
-    until(lambda: has_window(primary.read_status()["archive"]["copies"][0]), 120, "the copy has changes", every_s=1)
+    until(lambda: has_copy_window(primary.read_status()), 120, "the copy has changes", every_s=1)
     site = Production(directory, primary.s3, primary.offsite_s3)
     site.application_ca = primary.application_ca
     site.application_token = primary.application_token

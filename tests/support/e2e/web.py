@@ -73,12 +73,10 @@ for (const type of ["click", "input"]) {
 
 def build_patient_web_daemon(options: list[str], log: Path) -> Daemon:
     """Return `quiesce web` with longer timeouts, so that a large statement also finishes beside other tests."""
-    directory = log.with_name("web-startup")
-    directory.mkdir()
-    (directory / "sitecustomize.py").write_text(
-        f"from quiesce import limits\nlimits.HTTP_STATEMENT_S *= {PATIENCE}\nlimits.HTTP_REQUEST_S *= {PATIENCE}\n"
-    )
-    return Daemon(["web", *options], log, through=["env", f"PYTHONPATH={directory}"])
+    code = f"from quiesce import limits\nlimits.HTTP_STATEMENT_S *= {PATIENCE}\nlimits.HTTP_REQUEST_S *= {PATIENCE}\n"
+    daemon = Daemon(["web", *options], log)
+    daemon.add_startup_code(code, log.with_name("web-startup"))
+    return daemon
 
 
 @contextmanager

@@ -108,18 +108,18 @@ def ids_to_be_given(engine: Engine, batch: Batch) -> None:
 
 # The scrub must find each of these, too.
 INCONSISTENCIES = [
-    (lost_record, ["it should have 60 records, and has 59", "#6:0, which is not there"]),
+    (lost_record, ["it should have 60 records, but has 59", "#6:0, which does not exist"]),
     (lost_entry, ["its entry is missing"]),
-    (other_entry, ["its entry is missing", "it names #6:41, which does not have that key"]),
+    (other_entry, ["its entry is missing", "it points to #6:41, which does not have that key"]),
     (surplus_entry, ["which does not have that key"]),
     (record_without_header, ["#6:0 of `people`: it has no header"]),
     (another_body, ["which does not have that key", "its entry is missing"]),
-    (record_of_a_strange_cluster, ["cluster 99 of database 1: it has records, and is not in the schema"]),
-    (wrong_count, ["it should have 61 records, and has 60", "there is a 59"]),
+    (record_of_a_strange_cluster, ["cluster 99 of database 1: it contains records but is not in the schema"]),
+    (wrong_count, ["it should have 61 records, but has 60", "a record exists at position 59"]),
     (page_of_the_future, [f"changed by entry {1 << 40}"]),
-    (lost_session, ["it has outcomes, and is not there"]),
+    (lost_session, ["has stored outcomes but does not exist"]),
     (outcome_that_is_none, ["meta key 6f"]),
-    (ids_to_be_given, ["its id 1 is still to be given"]),
+    (ids_to_be_given, ["its id 1 has not been allocated yet"]),
 ]
 
 

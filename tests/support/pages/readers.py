@@ -35,7 +35,7 @@ from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import ExitCode
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address, strip_profile
-from tests.support.e2e.production import Host, Production, has_window, open_empty_site, turn_on_in_production
+from tests.support.e2e.production import Host, Production, has_copy_window, open_empty_site, turn_on_in_production
 from tests.support.pages.output import record
 from tests.support.pages.steps import Step, section, steps, with_ports
 
@@ -422,7 +422,7 @@ def open_site_reader(directory: Path, *, installed: bool = True) -> Iterator[Pro
         if installed:
             site.create()
             turn_on_in_production(site)
-            until(lambda: has_window(site.read_status()["archive"]["copies"][0]), 120, "the copy has changes")
+            until(lambda: has_copy_window(site.read_status()), 120, "the copy has changes")
         site.kit.parent.mkdir(exist_ok=True)
         yield reader
         reader.finish()

@@ -17,7 +17,7 @@ LOST = Unavailable(addresses="a", seconds="1", detail="Socket closed")
 
 
 class FakeRawClient:
-    """Answers writes with what it was given, one after the other, the last one for ever."""
+    """Responds to writes with the given responses in order, and then keeps repeating the last one."""
 
     def __init__(self, answers):
         self.answers = answers
@@ -86,7 +86,7 @@ async def test_write_fails_only_if_every_attempt_definitely_failed(recorder):
         (OutcomeUnknown(detail="?"), Indeterminate, Indeterminate),
         (MOVED, DefiniteFailure, DefiniteFailure),
         (LOST, Unavailable, Indeterminate),
-        # The library says so only where no try can have arrived.
+        # The client raises this only if no attempt can have arrived.
         (NoAnswer(addresses="a", seconds="1", detail="Socket closed"), DefiniteFailure, DefiniteFailure),
         (StaleVersion(rid="#1:1", actual=2, expected=1), StaleVersion, StaleVersion),
     ],

@@ -268,7 +268,7 @@ def make_settled_write(value: object, invoked: int, until: int) -> Operation:
         ([make_settled_write(1, 0, 9), read(0, 5, 6), read(1, 7, 12)], Verdict.LINEARIZABLE),
         ([make_settled_write(1, 0, 9), read(0, 5, 6), read(0, 10, 12)], Verdict.LINEARIZABLE),
         ([make_settled_write(1, 0, 9), write(2, 5, 6), read(1, 10, 12)], Verdict.LINEARIZABLE),
-        # It was not there when it had been settled, and came later.
+        # The write took effect only after it was settled.
         ([make_settled_write(1, 0, 9), read(0, 10, 11), read(1, 12, 13)], Verdict.NOT_LINEARIZABLE),
         ([make_settled_write(1, 0, 9), write(2, 10, 11), read(1, 12, 13)], Verdict.NOT_LINEARIZABLE),
         (

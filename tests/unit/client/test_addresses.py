@@ -25,14 +25,14 @@ def test_address_has_client_and_internal_part(text: str, parsed: str, clients: s
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("db1:60000", "Add another one: db1:60000@PORT"),
+        ("db1:60000", "Specify an internal port: db1:60000@PORT"),
         ("db1:7801@", "port  in `db1:7801@` is not valid"),
         ("db1:7801@70000", "port 70000"),
         ("db1:7801@0", "port 0"),
-        ("db1:7801@7801", "the same port"),
+        ("db1:7801@7801", "must use different ports"),
         ("db1:7801@db1:9000", "port db1:9000"),
         ("db1:7801@1@2", "port 1@2"),
-        ("@9000", "not host:port"),
+        ("@9000", "not in host:port format"),
     ],
 )
 def test_invalid_address_is_refused(text: str, said: str) -> None:

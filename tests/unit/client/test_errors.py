@@ -1,4 +1,4 @@
-"""quiesce.errors: what every class must keep."""
+"""Requirements that every error class and reason must meet."""
 
 import builtins
 import copy
@@ -61,14 +61,14 @@ def test_no_exit_code_looks_like_a_signal() -> None:
     assert max(ExitCode) < 126
 
 
-def test_every_row_has_a_remedy() -> None:
-    rows = [kind for kind in list_error_kinds() if isinstance(kind, errors.Reason)]
-    assert rows
-    for row in rows:
+def test_every_reason_has_a_remedy() -> None:
+    definitions = [kind for kind in list_error_kinds() if isinstance(kind, errors.Reason)]
+    assert definitions
+    for definition in definitions:
         # `{detail}` is no remedy, because nothing makes each caller put one there.
-        words = re.sub(r"\{.*?\}", "", row.remedy).strip(" .")
-        assert words or "{remedy}" in row.remedy, f"{row.name} needs a remedy that says what to do"
-        assert row.template.endswith(row.remedy)
+        words = re.sub(r"\{.*?\}", "", definition.remedy).strip(" .")
+        assert words or "{remedy}" in definition.remedy, f"{definition.name} needs a remedy that says what to do"
+        assert definition.template.endswith(definition.remedy)
 
 
 def test_error_round_trips_over_the_wire() -> None:
@@ -109,7 +109,7 @@ def test_only_node_scoped_errors_stop_node() -> None:
     assert not about_nodes & {"InvalidRequest", "StaleVersion", "UnknownDatabase", "DuplicateKey"}
 
 
-def test_rows_of_one_class_are_told_apart() -> None:
+def test_reasons_of_one_class_are_told_apart() -> None:
     error = reasons.unknown_user(user="ada").replace_in_fields("ada", "bob")
     assert (error.name, error.reason) == ("UnknownUser", "UNKNOWN_USER")
     assert is_error(error, NotApplied)

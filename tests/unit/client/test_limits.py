@@ -21,7 +21,7 @@ def test_a_record_fits_a_batch() -> None:
 
 @pytest.mark.parametrize("options", [limits.CHANNEL_OPTIONS, limits.SERVER_OPTIONS])
 def test_keepalive_detects_dead_peer_on_both_ends(options: list[tuple[str, int]]) -> None:
-    # gRPC's servers look after two hours; a scan whose reader vanished in the network keeps its place until then.
+    # By default a gRPC server pings after two hours. Until then, a scan with an unreachable client holds its slot.
     chosen = dict(options)
     assert chosen["grpc.keepalive_time_ms"] + chosen["grpc.keepalive_timeout_ms"] <= 15_000
     assert chosen["grpc.keepalive_permit_without_calls"] == 1

@@ -62,7 +62,7 @@ def test_repr_hides_a_token() -> None:
     ("call", "message"),
     [
         (lambda c: c.policies.create("p", cron="@daily", every=60), "`cron` or `every`, not both"),
-        (lambda c: c.policies.create("p", keep_days=7), "no setting `keep_days`.*keep_daily"),
+        (lambda c: c.policies.create("p", keep_days=7), "unknown setting `keep_days`.*keep_daily"),
         (lambda c: c.policies.create("p", every="1h"), "`every` must be"),
         (lambda c: c.policies.create("p", databases="shop"), "`databases` must be a list"),
         (lambda c: c.policies.update("p"), "nothing to change"),

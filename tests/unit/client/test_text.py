@@ -67,7 +67,7 @@ def test_sizes() -> None:
     texts = ("800", "50M", "64MiB", "1.5k", "2 GB")
     assert [parse_size_bytes(text) for text in texts] == [800, 50_000_000, 64 << 20, 1500, 2_000_000_000]
     for text in ("5X", "", "-1", "9" * 400):
-        with pytest.raises(ValueError, match=r"not a size|larger than any disk"):
+        with pytest.raises(ValueError, match=r"not a size|must be less than 8 EiB"):
             parse_size_bytes(text)
 
 

@@ -32,10 +32,10 @@ from quiesce_core.daemon.configuration import read_toml
         ({"log_format": "xml"}, "log_format"),
         ({"repository": 5}, "repository"),
         ({"repositories": {"off site": "/a"}}, "`off site`"),
-        ({"repositories": {"default": "/a"}}, "`default` is the one of the key `repository`"),
+        ({"repositories": {"default": "/a"}}, "`default` is reserved for the `repository` setting"),
         ({"repositories": {"offsite": 5}}, "offsite"),
         ({"repositories": {"offsite": "ftp://bucket"}}, "offsite: .*ftp:"),
-        ({"repositories": "offsite=/a,offsite=/b"}, "`offsite` is not a new name"),
+        ({"repositories": "offsite=/a,offsite=/b"}, "`offsite` is invalid or already in use"),
         ({"repositories": "offsite"}, "offsite: .*it is empty"),
     ],
 )
@@ -109,11 +109,11 @@ def test_flags_override_environment_which_overrides_file(tmp_path: Path, monkeyp
 def test_unknown_key_in_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "coordinator.toml"
     file.write_text("leese = 3\n")
-    with pytest.raises(InvalidConfiguration, match="no key `leese`"):
+    with pytest.raises(InvalidConfiguration, match="unknown key `leese`"):
         read_toml(file, KEYS)
     with pytest.raises(InvalidConfiguration, match="nothing"):
         read_toml(tmp_path / "nothing.toml", KEYS)
-    with pytest.raises(InvalidConfiguration, match="longer than"):
+    with pytest.raises(InvalidConfiguration, match="larger than"):
         read_toml(Path("/dev/zero"), KEYS)
 
 

@@ -37,7 +37,7 @@ async def run_policy_during_takeover(successor_address: str, answer_s: float) ->
     return await forwarder.wrap_handler("/quiesce.v1.Policies/Run", refuse)(RunPolicyRequest(name="nightly"), context)
 
 
-async def test_leader_that_has_restarted_may_take_its_time() -> None:
+async def test_forwarded_call_keeps_waiting_for_a_restarted_leader() -> None:
     assert (await run_policy_during_takeover(LEADER, answer_s=60)).paused
 
 

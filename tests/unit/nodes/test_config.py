@@ -96,7 +96,7 @@ def test_config_file_is_parsed(tmp_path):
     path.write_text('node_id = 2\ndata = "d"\n[members]\n1 = "a:1"\n2 = "b:2"\n')
     assert parse_node_config(read_toml(path, KEYS)).members == {1: "a:1", 2: "b:2"}
     path.write_text("nodeid = 2")
-    with pytest.raises(InvalidConfiguration, match="no key `nodeid`"):
+    with pytest.raises(InvalidConfiguration, match="unknown key `nodeid`"):
         read_toml(path, KEYS)
     path.write_text("node_id = ")
     with pytest.raises(InvalidConfiguration, match=r"node\.toml"):

@@ -85,7 +85,7 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     newer.state.create_checkpoint(tmp_path / "copy")
     newer.state.close()
     monkeypatch.setattr(levels, "LEVEL", 4)
-    with raises_error(reasons.node_below_level, match=r"up to 4, and the cluster has level 5.*Install version 0\.5\.0"):
+    with raises_error(reasons.node_below_level, match=r"is 5, but .* up to 4\..*Install version 0\.5\.0"):
         Replica(newer.directory, 1)
     with raises_error(reasons.node_below_level):
         older.state.install_checkpoint(tmp_path / "copy")
@@ -126,7 +126,7 @@ async def test_command_above_cluster_level_is_not_proposed() -> None:
     log = FakeConsensus()
     level = ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
-    with raises_error(reasons.level_too_low, match="has level 1, and this request needs level 2"):
+    with raises_error(reasons.level_too_low, match="requires cluster level .* 2, but the cluster is at level 1"):
         await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)
     assert not log.proposed
     await proposals.propose(timeout_s=1, advance_clock=AdvanceClock())

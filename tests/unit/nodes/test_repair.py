@@ -49,7 +49,7 @@ def test_majority_outvotes_one_replica() -> None:
 
 
 @pytest.mark.parametrize("third_voter", ["ay", "a", ""], ids=["differs", "is down", "has never reported"])
-def test_tie_outvotes_nobody_even_with_a_learner(third_voter: str) -> None:
+def test_learner_does_not_break_a_checksum_tie(third_voter: str) -> None:
     replicas = build_reports("ab", "ax", third_voter, "ab")
     assert replicas.has_fault()
     assert not any(replicas.is_outvoted(node) for node in VOTERS)

@@ -65,7 +65,7 @@ def test_new_node_requires_members_and_cluster_name(data, missing):
     [
         ({"node_id": 3}, "node_id"),
         ({"cluster_name": "y"}, "has not started yet"),
-        ({"cluster_name": "y", "members": "1=d:1,2=b:2,3=c:3"}, "other addresses"),
+        ({"cluster_name": "y", "members": "1=d:1,2=b:2,3=c:3"}, "different addresses"),
     ],
 )
 def test_directory_keeps_its_identity(data, change, words):
@@ -102,7 +102,7 @@ def test_a_removed_node_stays_removed(data):
 
 def test_at_most_seven_initial_members(data):
     many = ",".join(f"{node}=a:{node}" for node in range(1, 9))
-    with pytest.raises(InvalidConfiguration, match="7 voting nodes at most"):
+    with pytest.raises(InvalidConfiguration, match="the limit is 7 voting nodes"):
         create_initial_member(config(data, members=many), data)
 
 

@@ -1,7 +1,7 @@
-"""quiesce completion: prints the script with which a shell completes commands, names and ids.
+"""quiesce completion: prints the shell completion script.
 
-The functions that find names and ids are in `quiesce_cli.terminal.completion`. They need the client, which is slow to
-import. This module must be quick, because shells run the command at each start.
+Shells run this command on every start, so this module must import quickly. The functions that look up names and ids
+are in `quiesce_cli.terminal.completion`, because they need the client, which is slow to import.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from quiesce_cli.terminal.output import Output, pass_output
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @pass_output
 def print_completion_script(output: Output, shell: str) -> None:
-    """Print the script with which a shell completes commands, names and ids.
+    """Print the shell completion script for bash, zsh or fish.
 
     $ quiesce completion bash
 
-    Add `source <(quiesce completion bash)` to ~/.bashrc. For fish, the line is `quiesce completion fish | source`.
+    To enable completion of commands, names and ids in bash, add `source <(quiesce completion bash)` to ~/.bashrc. For
+    fish, use `quiesce completion fish | source`.
     """
     completion_class = get_completion_class(shell)
     assert completion_class is not None  # noqa: S101 - click knows these shells
-    # When a user presses Tab, the script runs `quiesce` with this variable, and click answers instead of the command.
-    script = completion_class(
-        click.get_current_context().find_root().command, {}, "quiesce", "_QUIESCE_COMPLETE"
-    ).source()
+    root_command = click.get_current_context().find_root().command
+    # On Tab, the script runs `quiesce` with this variable set, and click prints completions instead of running it.
+    script = completion_class(root_command, ctx_args={}, prog_name="quiesce", complete_var="_QUIESCE_COMPLETE").source()
     output.print_result({"shell": shell, "script": script}, script)
 
 
 class WordJoiningBashComplete(BashComplete):
-    """Joins the words that Bash passes for completion: it splits them at `:` and `=` too."""
+    """Rejoins the arguments that Bash splits at `:` and `=` before it requests completions."""
 
     def get_completion_args(self) -> tuple[list[str], str]:
         """Return the complete words, and the incomplete one. `--cluster=127.0.0.1:7101` is one word."""
@@ -50,7 +50,7 @@ class WordJoiningBashComplete(BashComplete):
 
 
 class FullDescriptionFishComplete(FishComplete):
-    """Shows whole descriptions. Click's script cuts them at the first comma."""
+    """Shows full descriptions, which click's own script truncates at the first comma."""
 
     source_template = FishComplete.source_template.replace('string split ","', 'string split --max 1 ","')
 

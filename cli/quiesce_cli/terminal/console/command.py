@@ -1,4 +1,4 @@
-"""quiesce console."""
+"""The `quiesce console` command: opens a session, then runs a script or the interactive prompt."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from quiesce_core.base.imports import freeze_imports
     "statements",
     multiple=True,
     metavar="STATEMENTS",
-    help="Run these statements, then exit. Repeatable.",
+    help="Run these statements, then exit. Can be repeated.",
 )
 @click.option(
-    "--database", shell_complete=complete_databases, default="", metavar="NAME", help="Database to use at the start."
+    "--database", shell_complete=complete_databases, default="", metavar="NAME", help="Database to connect to."
 )
 @click.option(
     "--snapshot",
     shell_complete=complete_snapshots,
     metavar="ID|FILE",
-    help="Query this snapshot, or `latest`, instead of the cluster. Needs --database.",
+    help="Query a snapshot (id, file or `latest`) instead of the live cluster. Requires --database.",
 )
 @add_point_options
 @add_yes_option
@@ -51,46 +51,53 @@ def run_console(
     cluster: str,
     source: Source,
 ) -> None:
-    """Run commands of OrientDB's console on a cluster, on a snapshot, or at an earlier time.
+    """Run SQL and OrientDB console commands against a cluster or a backup.
 
     $ quiesce console --database shop -c "SELECT FROM City LIMIT 5"
 
-    With FILE, or with standard input that is not a terminal (also FILE `-`), run the statements in order. The first
-    error ends the command with the exit code of that error. Otherwise the command shows a prompt: HELP lists the
-    commands, Tab completes, and EXIT ends the console.
+    To run a script, specify FILE (`-` for standard input) or pipe the script to the command. A script stops at the
+    first error, which determines the exit code.
 
-    DROP, TRUNCATE, and DELETE or UPDATE without WHERE ask for confirmation. Without a terminal they need --yes.
+    Without a script or -c, the console opens an interactive prompt. Type HELP for a list of commands, press Tab for
+    completion, and type EXIT to quit.
+
+    DROP and TRUNCATE ask for confirmation, as do DELETE and UPDATE without a WHERE clause. In non-interactive use,
+    these statements require --yes.
     """
     if file and statements:
-        raise click.UsageError("Give a FILE or --command, not both.")
-    past = source.select_optional(snapshot, *targets)
-    if past and not database:
-        raise click.UsageError(f"{'--at or --before' if targets else '--snapshot'} needs --database.")
+        raise click.UsageError("Specify either FILE or --command, not both.")
+    backup_source = source.select_optional(snapshot, *targets)
+    if backup_source and not database:
+        option = "--at or --before" if targets else "--snapshot"
+        raise click.UsageError(f"{option} requires --database.")
+
     with freeze_imports():
         from quiesce.client import Client
         from quiesce.sql.parsing.tables import get_parser
         from quiesce_cli.terminal.console.interpreter import read_script, run_script
         from quiesce_cli.terminal.console.session import ConsoleSession, SnapshotSession
 
-        # Like the modules, the tables of the parser stay until the exit.
+        # Load the parser tables inside this block because, like modules, they live until the process exits.
         get_parser()
 
     session: ConsoleSession
-    if past is None:
+    if backup_source is None:
         client = Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster))
         session = ConsoleSession(client, cluster, source.coordinator, passphrase_file=source.passphrase_file)
     else:
-        session = SnapshotSession(past, database)
+        session = SnapshotSession(backup_source, database)
         print_point(output, session.opened.point)
         if not targets:
             output.print_message(f"Reading {session.opened}.", **session.opened.identify())
+
     with contextlib.closing(session):
-        if database and past is None:
+        if database and backup_source is None:
             session.database = session.client.raw.get_definition(database).name
         if statements:
             run_script(";\n".join(statements), session, output)
         elif file or not sys.stdin.isatty():
-            run_script(read_script(None if file in ("", "-") else Path(file)), session, output)
+            script_path = None if file in ("", "-") else Path(file)
+            run_script(read_script(script_path), session, output)
         else:
             from quiesce_cli.terminal.console.prompt import run_prompt
 

@@ -1,4 +1,7 @@
-"""Finds the statements that destroy data without naming it, and says how much would be lost."""
+"""Detects destructive statements, such as DROP or DELETE without WHERE, and describes what would be lost.
+
+The console shows this description when it asks for confirmation.
+"""
 
 from __future__ import annotations
 
@@ -48,16 +51,18 @@ def _selects_all_records(target: Target) -> bool:
             and _selects_all_records(target.select.target)
         )
     if isinstance(target, ClassTarget):
-        # A variable names its records.
+        # A variable refers to specific records, not to a whole class.
         return not target.name.startswith("$")
     return isinstance(target, ClusterTarget | IndexTarget)
 
 
 def describe_statement_loss(statement: Statement, session: ConsoleSession) -> str:
-    """Return what a destructive statement would destroy, for `Output.confirm_change`.
+    """Describe the data that a destructive statement would delete or overwrite, for the confirmation prompt.
+
+    An empty string means that nothing would be lost.
 
     Raises:
-        QuiesceError: the statement names something that does not exist.
+        QuiesceError: the statement refers to an object that does not exist.
     """
     match statement:
         case Let(source=Truncate() | Update() | Delete() as source):
@@ -69,12 +74,14 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
         case DropDatabase(address):
             database = session.client.raw.get_definition(address.name if address else session.database_name)
             return f"{describe_database_loss(database)} Its cluster is {session.cluster}."
+
     schema = session.fetch_schema()
     if isinstance(statement, DropClass | DropCluster | DropIndex | DropProperty):
         # With IF EXISTS there may be nothing to drop.
         return _describe_drop(statement, schema) if plan_schema_changes(statement, schema) else ""
     if not isinstance(statement, Update | Delete | Truncate):
         raise TypeError(statement)
+
     # This raises an error if the target does not exist.
     plan_target(statement.target, None, schema)
     verb = "changes" if isinstance(statement, Update) else "deletes"
@@ -89,14 +96,12 @@ def _describe_drop(statement: DropClass | DropCluster | DropIndex | DropProperty
             records = format_amount(schema.count_records(schema.list_cluster_ids(name)), "records")
             return f"This deletes class `{name}` with {records}."
         case DropCluster(name):
-            return (
-                f"This deletes record cluster `{name}` with "
-                f"{format_amount(schema.get_cluster(name).records, 'records')}."
-            )
+            records = format_amount(schema.get_cluster(name).records, "records")
+            return f"This deletes record cluster `{name}` with {records}."
         case DropIndex(name):
-            return f"This deletes index `{name}`. The records stay."
+            return f"This deletes index `{name}`. The records are kept."
         case DropProperty(class_name, name):
-            return f"This deletes property `{class_name}.{name}` with its constraints. The values in records stay."
+            return f"This deletes property `{class_name}.{name}` and its constraints. Existing field values are kept."
 
 
 def _describe_target(target: Target, schema: Schema) -> str:
@@ -108,15 +113,16 @@ def _describe_target(target: Target, schema: Schema) -> str:
         case IndexTarget(name):
             return f"all records of index `{name}`"
         case _:
-            return "all records that its query returns"
+            return "all records that the subquery returns"
 
 
+# A quick filter that avoids parsing statements that cannot be destructive.
 _DESTRUCTIVE = re.compile("DROP|DELETE|UPDATE|TRUNCATE|LET|RESTORE", re.IGNORECASE)
 _MAX_LISTED_LOSSES = 10
 
 
 def describe_script_loss(pieces: list[ScriptStatement]) -> str:
-    """Return the destructive statements of a script. `Output.confirm_change` asks once, before the script runs."""
+    """List a script's destructive statements, one per line, so that the user can confirm them all before it runs."""
     losses = []
     for piece in pieces:
         if not _DESTRUCTIVE.match(piece.text):
@@ -125,15 +131,14 @@ def describe_script_loss(pieces: list[ScriptStatement]) -> str:
             statement = parse_statement(piece.text)
             if is_destructive(statement):
                 losses.append(f"Line {piece.line} destroys data: `{escape_to_single_line(piece.text)}`.")
-            # At the prompt, the recovery itself asks.
+            # `is_destructive` excludes RESTORE, because at the prompt the recovery asks for confirmation itself.
             elif isinstance(statement, UtilityStatement) and statement.verb == "RESTORE":
                 losses.append(f"Line {piece.line} replaces a database: `{escape_to_single_line(piece.text)}`.")
         except QuiesceError:
-            # The error is reported when the script gets there.
+            # The error is reported when execution reaches this statement.
             continue
-    overflow_line = (
-        [f"{len(losses) - _MAX_LISTED_LOSSES:,} more statements destroy data."]
-        if len(losses) > _MAX_LISTED_LOSSES
-        else []
-    )
-    return "\n".join([*losses[:_MAX_LISTED_LOSSES], *overflow_line])
+
+    lines = losses[:_MAX_LISTED_LOSSES]
+    if len(losses) > _MAX_LISTED_LOSSES:
+        lines.append(f"{len(losses) - _MAX_LISTED_LOSSES:,} more statements destroy data.")
+    return "\n".join(lines)

@@ -1,14 +1,14 @@
 """CHECK DATABASE: checks the records and indexes of a database through a client, in bounded memory.
 
-Links must point to existing records. Both vertices of an edge must link to it. The entries of an index must point to
-records of its class. Blocks and checksums are checked by the shell's `quiesce nodes check`, on a stopped node.
+Links must point to existing records, both vertices of an edge must link back to the edge, and index entries must point
+to records of the indexed class. To check storage blocks and checksums, run `quiesce nodes check` on a stopped node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from quiesce import reasons
 from quiesce.client.raw import unpack_records
@@ -25,8 +25,16 @@ from quiesce_core.orientdb.record_ids import RidSet
 
 # Maximum number of problems to list.
 MAX_LISTED_PROBLEMS = 20
-# Number of edges, or of links that seem to be broken, to check at a time.
+# Number of edges or suspect links to check per batch.
 BATCH_SIZE = 500
+
+
+class _SuspectLink(NamedTuple):
+    """A link whose target was not seen during the first scan."""
+
+    source: RID
+    field_path: str
+    target: RID
 
 
 @dataclass(slots=True)
@@ -46,7 +54,9 @@ class _CheckState:
 
 
 def check_database(session: ConsoleSession, output: Output) -> None:
-    """Check the open database, and report the problems.
+    """Check the links, edges and indexes of the open database, and print any problems.
+
+    A first scan collects the ids of all records. Links and index entries are then checked against that set.
 
     Raises:
         CheckFailed: the check found problems.
@@ -57,12 +67,14 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     for record in _scan_records(session):
         state.records.add([record.rid.parts])
         state.record_count += 1
-    state.records.close()
+    state.records.close()  # No more ids are added. The set is now used for lookups.
     _check_links(session, schema, state)
+
     output.print_message("Checking indexes...")
     for index in schema.definition.indexes:
         if index.maintained:
             _check_index(session, schema, index, state)
+
     for text in state.listed_problems:
         output.print_message(f"- {text}", problem=text)
     if state.problem_count > len(state.listed_problems):
@@ -81,8 +93,12 @@ def check_database(session: ConsoleSession, output: Output) -> None:
 
 
 def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) -> None:
-    """Check the targets of links. Records can change during the scan, so each missing target is looked up once more."""
-    suspect_links: list[tuple[RID, str, RID]] = []
+    """Scan all records, and add dangling links and inconsistent edges to the problems in `state`.
+
+    `state.records` contains the ids from an earlier scan. A target that is not in that set may have been created
+    since, so it is looked up again before it is reported. Lookups are batched to bound memory use.
+    """
+    suspect_links: list[_SuspectLink] = []
     edges: list[tuple[RID, Document]] = []
     for record in _scan_records(session):
         if record.kind is RecordKind.BLOB:
@@ -92,13 +108,15 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
         except InvalidDocument as error:
             state.add_problem(error.message())
             continue
+
         for path, link in _iter_links(document, ""):
             state.link_count += 1
             if link.parts not in state.records:
-                suspect_links.append((record.rid, path, link))
+                suspect_links.append(_SuspectLink(record.rid, path, link))
         class_name = document.class_name
         if class_name is not None and schema.is_subclass(class_name, "E"):
             edges.append((record.rid, document))
+
         if len(suspect_links) >= BATCH_SIZE:
             _recheck_suspect_links(session, suspect_links, state)
             suspect_links = []
@@ -109,17 +127,15 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
     _check_edges(session, edges, state)
 
 
-def _recheck_suspect_links(
-    session: ConsoleSession, suspect_links: list[tuple[RID, str, RID]], state: _CheckState
-) -> None:
-    missing = _find_missing_records(session, [link for _, _, link in suspect_links])
-    for rid, path, link in suspect_links:
-        if link in missing:
-            state.add_problem(f"{rid}: `{path}` leads to {link}, which does not exist")
+def _recheck_suspect_links(session: ConsoleSession, suspect_links: list[_SuspectLink], state: _CheckState) -> None:
+    missing = _find_missing_records(session, [link.target for link in suspect_links])
+    for link in suspect_links:
+        if link.target in missing:
+            state.add_problem(f"{link.source}: `{link.field_path}` points to {link.target}, which does not exist")
 
 
 def _find_missing_records(session: ConsoleSession, rids: list[RID]) -> set[RID]:
-    """Return the ids without a record."""
+    """Return the ids in `rids` for which no record exists."""
     return set(rids) - {record.rid for record in _read_records(session, rids)}
 
 
@@ -136,29 +152,33 @@ def _scan_records(session: ConsoleSession) -> Iterator[RawRecord]:
 
 
 def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], state: _CheckState) -> None:
-    """Check that both vertices of each edge link to the edge."""
-    vertex_rids = {link for _, edge in edges for name in ("out", "in") if isinstance(link := edge.get(name), RID)}
+    """Check that each edge has an `out` and an `in` vertex, and that both vertices link back to the edge."""
+    endpoints = [edge.get(name) for _, edge in edges for name in ("out", "in")]
+    vertex_rids = {endpoint for endpoint in endpoints if isinstance(endpoint, RID)}
     links_by_vertex: dict[RID, frozenset[RID]] = {}
     for record in _read_records(session, [vertex_rid for vertex_rid in vertex_rids if vertex_rid.cluster >= 0]):
-        # Any link of the vertex counts. The field that holds it depends on the program that wrote the edge.
+        # Accept a link in any field of the vertex, because the field name depends on the program that wrote the edge.
         fields = record.document() if record.kind is RecordKind.DOCUMENT else {}
         links_by_vertex[record.rid] = frozenset(link for _, link in _iter_links(fields, ""))
+
     unlinked_edges = []
     for rid, edge in edges:
         for name in ("out", "in"):
             vertex_rid = edge.get(name)
             if not isinstance(vertex_rid, RID):
-                state.add_problem(f"{rid}: the edge of class `{edge.class_name}` has no link `{name}`")
+                state.add_problem(f"{rid}: the edge of class `{edge.class_name}` has no `{name}` link")
             elif vertex_rid in links_by_vertex and rid not in links_by_vertex[vertex_rid]:
                 unlinked_edges.append((rid, vertex_rid))
+
     # If the edge was deleted during the check, its vertices correctly have no link to it.
     deleted = _find_missing_records(session, [rid for rid, _ in unlinked_edges])
     for rid, vertex_rid in unlinked_edges:
         if rid not in deleted:
-            state.add_problem(f"{rid}: its end {vertex_rid} does not name the edge")
+            state.add_problem(f"{rid}: vertex {vertex_rid} does not link back to this edge")
 
 
 def _iter_links(value: Any, path: str) -> Iterator[tuple[str, RID]]:
+    """Yield every link nested in `value`, with the dotted path of the field that contains it."""
     if isinstance(value, RID):
         # OrientDB uses `#-1:-1` for a link without a target.
         if value.cluster >= 0:
@@ -177,10 +197,10 @@ def _check_index(session: ConsoleSession, schema: Schema, index: IndexDefinition
         suspect_rids = []
         for rid in (RID.from_proto(entry.id) for entry in response.entries):
             if rid.cluster not in clusters:
-                state.add_problem(f"index `{index.name}` names {rid}, which is not of class `{index.class_name}`")
+                state.add_problem(f"index `{index.name}` references {rid}, which is not of class `{index.class_name}`")
             elif rid.parts not in state.records:
                 suspect_rids.append(rid)
         missing = _find_missing_records(session, suspect_rids)
         for rid in suspect_rids:
             if rid in missing:
-                state.add_problem(f"index `{index.name}` names {rid}, which does not exist")
+                state.add_problem(f"index `{index.name}` references {rid}, which does not exist")

@@ -1,6 +1,6 @@
-"""What the console shows, in the format of OrientDB's console: values, tables, LIST, INFO and HELP.
+"""Formats values, tables, and the output of LIST, INFO and HELP in the style of OrientDB's console.
 
-The functions for LIST and INFO return the text and the data for JSON.
+Each `describe_*` function returns a pair: the text to display, and the equivalent data for `--output json`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def format_cell(value: Any) -> str:
 
 
 def row_to_json(row: SqlRow) -> dict[str, Any]:
-    """Return a row as a JSON object with its fields. A record also has its id, version and class."""
+    """Return a row as a JSON object with its fields. For a record, also include its id, version and class."""
     json_form: dict[str, Any] = {"type": "row"}
     if isinstance(row, RecordRow):
         json_form |= {"rid": str(row.rid), "version": row.version, "class": row.class_name}
@@ -64,26 +64,28 @@ def format_record_json(record: SqlRow) -> str:
 
 
 _MIN_COLUMN_WIDTH = 4
-# Of a result, a column that is cut to fewer characters says nothing.
+# A result column that is truncated to fewer characters than this is unreadable.
 _READABLE_COLUMN_WIDTH = 8
 
 
 def format_table(
     columns: Sequence[str], rows: Sequence[Sequence[str]], *, width: int, footer: Sequence[str] = ()
 ) -> str:
-    """Return a table. Columns whose name begins with > are aligned to the right.
+    """Render an ASCII table with borders.
 
     Args:
-        columns: names of the columns.
-        rows: the cells.
-        width: maximum length of a line. If the table is wider, its widest columns are shortened.
-        footer: cells of the last line, below a separator.
+        columns: the column headings. A leading `>` right-aligns the column.
+        rows: the cells of each row.
+        width: the maximum line length. If the table is wider, its widest columns are truncated.
+        footer: the cells of an optional last row, shown below a separator.
     """
     right_aligned = [name.startswith(">") for name in columns]
     names = [name.lstrip(">") for name in columns]
-    lines = [[escape_to_single_line(text) for text in row] for row in (*rows, *([footer] if footer else []))]
+    all_rows = [*rows, footer] if footer else rows
+    lines = [[escape_to_single_line(text) for text in row] for row in all_rows]
     widths = [max(_MIN_COLUMN_WIDTH, *map(measure_width, column)) for column in zip(names, *lines, strict=True)]
-    _shrink_columns(widths, width - len(names) - 1)
+    border_width = len(names) + 1
+    _shrink_columns(widths, width - border_width)
     rule = "+" + "+".join("-" * column_width for column_width in widths) + "+"
 
     def format_line(cells: Sequence[str], alignments: Sequence[bool]) -> str:
@@ -95,46 +97,62 @@ def format_table(
 
     body = [format_line(line, right_aligned) for line in lines]
     if footer:
-        body[-1:] = [rule, body[-1]]
+        body.insert(-1, rule)
     return "\n".join([rule, format_line(names, right_aligned), rule, *body, rule])
 
 
 def format_result_table(rows: Sequence[SqlRow], first_row_number: int, *, width: int) -> str:
-    """Return the rows of a result as a table.
+    """Render query results as a table that is at most `width` characters wide.
 
-    The columns are a row number, the record id and class if any row has them, and the fields of all rows. If they are
-    too many for the width, each row is a table with a line for each field, as in psql's expanded format.
+    The columns are the row number, the record id and class (if any row has them), and every field that occurs in any
+    row. If that many columns do not fit, each row gets its own table with one line per field, like psql's expanded
+    display.
     """
     has_records = any(isinstance(row, RecordRow) for row in rows)
     has_classes = any(isinstance(row, RecordRow) and row.class_name for row in rows)
-    names = list(dict.fromkeys(name for row in rows for name, _ in row.items()))
-    head = ["#", *(["@RID"] if has_records else []), *(["@CLASS"] if has_classes else [])]
-    cells = []
+    field_names = list(dict.fromkeys(name for row in rows for name, _ in row.items()))
+    columns = ["#"]
+    if has_records:
+        columns.append("@RID")
+    if has_classes:
+        columns.append("@CLASS")
+    columns += field_names
+
+    table = []
     for number, row in enumerate(rows, first_row_number):
-        line = [str(number)]
+        cells = [str(number)]
         if has_records:
-            line.append(str(row.rid) if isinstance(row, RecordRow) else "")
+            cells.append(str(row.rid) if isinstance(row, RecordRow) else "")
         if has_classes:
-            line.append(row.class_name or "" if isinstance(row, RecordRow) else "")
+            class_name = row.class_name if isinstance(row, RecordRow) else None
+            cells.append(class_name or "")
         fields = dict(row.items())
-        cells.append([*line, *(format_cell(fields.get(name)) for name in names)])
-    columns = [*head, *names]
-    widths = (max(_MIN_COLUMN_WIDTH, *map(measure_width, column)) for column in zip(columns, *cells, strict=True))
-    if sum(min(column_width, _READABLE_COLUMN_WIDTH) + 1 for column_width in widths) < width:
-        return format_table(columns, cells, width=width)
-    return "\n".join(
-        format_table(["#", line[0]], [pair for pair in zip(columns[1:], line[1:], strict=True) if pair[1]], width=width)
-        for line in cells
-    )
+        cells += [format_cell(fields.get(name)) for name in field_names]
+        table.append(cells)
+
+    widths = (max(_MIN_COLUMN_WIDTH, *map(measure_width, column)) for column in zip(columns, *table, strict=True))
+    min_readable_width = sum(min(column_width, _READABLE_COLUMN_WIDTH) + 1 for column_width in widths)
+    if min_readable_width < width:
+        return format_table(columns, table, width=width)
+    return "\n".join(_format_expanded_row(columns, cells, width) for cells in table)
+
+
+def _format_expanded_row(columns: Sequence[str], cells: Sequence[str], width: int) -> str:
+    """Render one result row as a table of names and values, omitting empty values."""
+    row_number, *values = cells
+    fields = [(name, value) for name, value in zip(columns[1:], values, strict=True) if value]
+    return format_table(["#", row_number], fields, width=width)
 
 
 def _shrink_columns(widths: list[int], max_total_width: int) -> None:
-    """Shorten the widest columns until the table fits, or until no column can become shorter."""
+    """Reduce the largest `widths` in place until the table fits or all columns are at the minimum width."""
     while sum(widths) > max_total_width:
         widest = max(range(len(widths)), key=lambda index: widths[index])
         if widths[widest] <= _MIN_COLUMN_WIDTH:
             return
-        widths[widest] -= max(1, min((widths[widest] - _MIN_COLUMN_WIDTH) // 10, sum(widths) - max_total_width))
+        excess = sum(widths) - max_total_width
+        step = (widths[widest] - _MIN_COLUMN_WIDTH) // 10
+        widths[widest] -= max(1, min(step, excess))
 
 
 def describe_databases(names: list[str]) -> tuple[str, dict[str, Any]]:
@@ -165,7 +183,7 @@ def describe_record_clusters(schema: Schema, width: int) -> tuple[str, dict[str,
 
 
 def describe_classes(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
-    """Return the output of LIST CLASSES."""
+    """Return the output of LIST CLASSES, as a text table and as JSON data."""
     classes = sorted(schema.definition.classes, key=lambda definition: definition.name)
     entries = [
         {
@@ -198,7 +216,7 @@ def _list_class_clusters(definition: ClassDefinition, schema: Schema) -> list[st
 
 
 def describe_indexes(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
-    """Return the output of LIST INDEXES."""
+    """Return the output of LIST INDEXES, as a text table and as JSON data."""
     indexes = sorted(schema.definition.indexes, key=lambda index: index.name)
     entries = [
         {
@@ -247,17 +265,18 @@ def describe_database(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
 
 
 def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str, Any]]:
-    """Return the output of INFO CLASS."""
+    """Return the output of INFO CLASS (attributes, properties and indexes), as text and as JSON data."""
     definition = schema.get_class(name)
-    names = {cluster.id: cluster.name for cluster in schema.definition.clusters}
+    cluster_names = {cluster.id: cluster.name for cluster in schema.definition.clusters}
     subclasses = sorted(
         subclass.name for subclass in schema.definition.classes if definition.name in subclass.super_classes
     )
-    default = (
-        "-"
-        if definition.abstract
-        else f"{names.get(definition.default_cluster_id, '?')} (id={definition.default_cluster_id})"
-    )
+    if definition.abstract:
+        default_cluster = "-"
+    else:
+        cluster_id = definition.default_cluster_id
+        default_cluster = f"{cluster_names.get(cluster_id, '?')} (id={cluster_id})"
+
     lines = [
         f"CLASS '{definition.name}'",
         "",
@@ -266,42 +285,13 @@ def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str
         f"Sub classes..........: [{', '.join(subclasses)}]",
         f"Abstract.............: {str(definition.abstract).lower()}",
         f"Strict mode..........: {str(definition.strict_mode).lower()}",
-        f"Default cluster......: {default}",
+        f"Default cluster......: {default_cluster}",
         f"Supported clusters...: {', '.join(_list_class_clusters(definition, schema)) or '-'}",
         f"Cluster selection....: {definition.cluster_selection or 'round-robin'}",
     ]
     lines += [f"Custom field.........: {key}={value}" for key, value in sorted(definition.custom_fields.items())]
     if definition.properties:
-        columns = [
-            "#",
-            "NAME",
-            "TYPE",
-            "LINKED-TYPE/CLASS",
-            "MANDATORY",
-            "READONLY",
-            "NOT-NULL",
-            "MIN",
-            "MAX",
-            "COLLATE",
-            "DEFAULT",
-        ]
-        rows = [
-            [
-                str(number),
-                prop.name,
-                prop.type,
-                prop.linked_class or prop.linked_type,
-                str(prop.mandatory).lower(),
-                str(prop.read_only).lower(),
-                str(prop.not_null).lower(),
-                prop.min,
-                prop.max,
-                prop.collate or "default",
-                prop.default_value,
-            ]
-            for number, prop in enumerate(sorted(definition.properties, key=lambda prop: prop.name))
-        ]
-        lines += ["", "PROPERTIES", format_table(columns, rows, width=width)]
+        lines += ["", "PROPERTIES", _format_property_table(definition, width)]
     class_indexes = [index for index in schema.definition.indexes if index.class_name == definition.name]
     if class_indexes:
         rows = [[index.name, f"[{', '.join(map(_format_index_field, index.fields))}]"] for index in class_indexes]
@@ -310,6 +300,7 @@ def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str
             f"INDEXES ({len(class_indexes)} altogether)",
             format_table(["NAME", "PROPERTIES"], rows, width=width),
         ]
+
     json_form = {
         "class": definition.name,
         "super_classes": list(definition.super_classes),
@@ -321,12 +312,49 @@ def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str
     return "\n".join(lines), json_form
 
 
+def _format_property_table(definition: ClassDefinition, width: int) -> str:
+    """Render the properties of a class and their constraints as a table, sorted by name."""
+    columns = [
+        "#",
+        "NAME",
+        "TYPE",
+        "LINKED-TYPE/CLASS",
+        "MANDATORY",
+        "READONLY",
+        "NOT-NULL",
+        "MIN",
+        "MAX",
+        "COLLATE",
+        "DEFAULT",
+    ]
+    rows = [
+        [
+            str(number),
+            prop.name,
+            prop.type,
+            prop.linked_class or prop.linked_type,
+            str(prop.mandatory).lower(),
+            str(prop.read_only).lower(),
+            str(prop.not_null).lower(),
+            prop.min,
+            prop.max,
+            prop.collate or "default",
+            prop.default_value,
+        ]
+        for number, prop in enumerate(sorted(definition.properties, key=lambda prop: prop.name))
+    ]
+    return format_table(columns, rows, width=width)
+
+
 def _format_info_line(key: str, value: object) -> str:
-    return f"{key.replace('_', ' ').capitalize():.<21}: {str(value).lower() if isinstance(value, bool) else value}"
+    label = key.replace("_", " ").capitalize()
+    if isinstance(value, bool):
+        value = str(value).lower()
+    return f"{label:.<21}: {value}"
 
 
 def describe_property(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
-    """Return the output of INFO PROPERTY class.property."""
+    """Return the output of INFO PROPERTY, as text and as JSON data. `name` has the form `class.property`."""
     class_name, _, field = name.partition(".")
     definition = schema.get_class(class_name)
     prop = schema.find_property(definition.name, field)
@@ -381,24 +409,24 @@ def describe_index(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
     return "\n".join(_format_info_line(key, value) for key, value in json_form.items()), json_form
 
 
-# By command: the syntax, and a description.
+# Maps each command to its syntax and description.
 _HELP_TOPICS: dict[str, tuple[str, str]] = {
-    "CREATE DATABASE": ("CREATE DATABASE name | remote:host[:port]/name", "Create a database, and use it."),
+    "CREATE DATABASE": ("CREATE DATABASE name | remote:host[:port]/name", "Create a database and connect to it."),
     "DROP DATABASE": (
         "DROP DATABASE [name | remote:host[:port]/name]",
-        "Delete a database and all its records. Default: the database in use.",
+        "Delete a database (default: the current one) and all its records.",
     ),
     "LIST": (
         "LIST DATABASES | CLASSES | CLUSTERS | INDEXES | PROPERTIES",
-        "List databases, or parts of the database in use.",
+        "List databases, or objects in the current database.",
     ),
     "USE": (
         "USE name; CONNECT name; CONNECT remote:host[:port];host.../name; CONNECT ENV remote:host[:port]",
-        "Use a database of this cluster or of another one.",
+        "Connect to a database in this or another cluster.",
     ),
     "INFO": (
         "INFO [CLASS name | PROPERTY class.name | CLUSTER name | INDEX name]",
-        "Show the database, or a part of it.",
+        "Describe the current database or one of its objects.",
     ),
     "SELECT": (
         (
@@ -408,7 +436,7 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
         ),
         "Read records.",
     ),
-    "EXPLAIN": ("EXPLAIN SELECT ...", "Show how a query runs, and which index it uses."),
+    "EXPLAIN": ("EXPLAIN SELECT ...", "Show the execution plan of a query, including the index it uses."),
     "INSERT": (
         (
             "INSERT INTO class | cluster:name  SET field = value, ... | (fields) VALUES (values), ... | CONTENT {...}\n"
@@ -421,7 +449,7 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
             "UPDATE class | cluster:name | #1:2  SET ... | INCREMENT ... | REMOVE ... | MERGE {...} | CONTENT {...}\n"
             "    [UPSERT] [RETURN BEFORE | AFTER [columns]] [WHERE condition] [LIMIT n]"
         ),
-        "Change records. UPSERT creates one if none matches, and needs a unique index.",
+        "Update records. UPSERT inserts a record if none matches, and requires a unique index.",
     ),
     "DELETE": (
         (
@@ -432,11 +460,11 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
     ),
     "CREATE VERTEX": ("CREATE VERTEX [class] [SET ... | CONTENT {...}]", "Create a vertex."),
     "CREATE EDGE": ("CREATE EDGE [class] FROM #1:2 | (SELECT ...) TO ... [SET ...]", "Create edges between vertices."),
-    "BEGIN": ("BEGIN", "Open a transaction. Its statements read one state, and are applied together."),
-    "COMMIT": ("COMMIT [RETRY n]", "Apply the transaction. RETRY runs it again after a conflict."),
-    "ROLLBACK": ("ROLLBACK", "Discard the changes of the transaction."),
+    "BEGIN": ("BEGIN", "Start a transaction. Its statements see a consistent view and are applied atomically."),
+    "COMMIT": ("COMMIT [RETRY n]", "Commit the transaction. With RETRY, rerun it after a conflict."),
+    "ROLLBACK": ("ROLLBACK", "Abort the transaction and discard its changes."),
     "LET": ("LET name = statement | expression", "Store rows or a value in the variable $name."),
-    "RETURN": ("RETURN $name | expression", "Show a variable or a value. It is the last statement of a script."),
+    "RETURN": ("RETURN $name | expression", "Show a variable or a value. Must be the last statement of a script."),
     "CREATE CLASS": (
         "CREATE CLASS name [IF NOT EXISTS] [EXTENDS a, b] [CLUSTER id, ...] [ABSTRACT]",
         "Create a class.",
@@ -458,9 +486,9 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
         "DROP PROPERTY class.name [IF EXISTS] [FORCE]",
         "Delete a property. FORCE also deletes its indexes.",
     ),
-    "CREATE CLUSTER": ("CREATE CLUSTER name [ID n]", "Create a cluster, which stores records."),
-    "ALTER CLUSTER": ("ALTER CLUSTER name NAME new", "Rename a cluster."),
-    "DROP CLUSTER": ("DROP CLUSTER name", "Delete a cluster and its records."),
+    "CREATE CLUSTER": ("CREATE CLUSTER name [ID n]", "Create a record cluster (a container for records)."),
+    "ALTER CLUSTER": ("ALTER CLUSTER name NAME new", "Rename a record cluster."),
+    "DROP CLUSTER": ("DROP CLUSTER name", "Delete a record cluster and its records."),
     "CREATE INDEX": ("CREATE INDEX class.field type; CREATE INDEX name ON class (fields) type", "Create an index."),
     "DROP INDEX": ("DROP INDEX name", "Delete an index."),
     "TRUNCATE": (
@@ -471,23 +499,26 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
     "DISPLAY RECORD": ("DISPLAY RECORD n", "Show a row of the last result. The first row is 0."),
     "BROWSE": ("BROWSE CLASS name [n]; BROWSE CLUSTER name [n]", "Show all records."),
     "EXPORT DATABASE": ("EXPORT DATABASE [file] [-options]", "Write the database in OrientDB's export format."),
-    "EXPORT SCHEMA": ("EXPORT SCHEMA [file]", "Write the schema without records, in the same format."),
+    "EXPORT SCHEMA": ("EXPORT SCHEMA [file]", "Export only the schema, without records."),
     "EXPORT RECORD": ("EXPORT RECORD json", "Show the current record as JSON."),
     "IMPORT DATABASE": (
         "IMPORT DATABASE file [-options]",
-        "Import a file into the database in use, which must be empty.",
+        "Import a file into the current database, which must be empty.",
     ),
     "BACKUP DATABASE": (
         "BACKUP DATABASE [file] [-plain] [-overwrite]",
-        "Back up the database while it serves, and save it as a file.",
+        "Take an online backup of the database, and optionally save it to a file.",
     ),
-    "RESTORE DATABASE": ("RESTORE DATABASE file", "Replace the database in use. It stays under another name."),
+    "RESTORE DATABASE": (
+        "RESTORE DATABASE file",
+        "Replace the current database with a backup. The old database is renamed, not deleted.",
+    ),
     "CHECK DATABASE": ("CHECK DATABASE", "Check that the targets of links, edges and index entries exist."),
     "SET": (
         "SET LIMIT n; SET WIDTH n; GET name",
-        "Set the number of rows to show (-1: all), and the width of the output.",
+        "Set the maximum number of rows to show (-1 for all), or the output width.",
     ),
-    "EXIT": ("EXIT; QUIT", "End the console."),
+    "EXIT": ("EXIT; QUIT", "Exit the console."),
 }
 
 
@@ -499,15 +530,17 @@ def format_help(topic: str) -> str:
     """
     if not topic:
         lines = [f"* {name:<16} {description}" for name, (_, description) in _HELP_TOPICS.items()]
-        return "\n".join(
-            [*lines, "", "HELP name shows more. A statement ends with a semicolon or at the end of a line."]
-        )
+        footer = "Type HELP COMMAND for the syntax. A statement ends with a semicolon or at the end of a line."
+        return "\n".join([*lines, "", footer])
+
     keywords = topic.split()
     for name in (" ".join(keywords[:2]), keywords[0]):
         if name in _HELP_TOPICS:
             syntax, description = _HELP_TOPICS[name]
             return f"{syntax}\n\n{description}"
-    matching_topics = [name for name in _HELP_TOPICS if name.startswith(keywords[0])]
+
+    # A first word such as CREATE matches several commands.
+    matching_topics = [entry for name, entry in _HELP_TOPICS.items() if name.startswith(keywords[0])]
     if matching_topics:
-        return "\n".join(f"{_HELP_TOPICS[name][0]}\n    {_HELP_TOPICS[name][1]}" for name in matching_topics)
-    raise InvalidRequest(detail=f"there is no help about `{topic}`; HELP lists the commands")
+        return "\n".join(f"{syntax}\n    {description}" for syntax, description in matching_topics)
+    raise InvalidRequest(detail=f"no help is available for `{topic}`. Type HELP for a list of commands")

@@ -1,6 +1,6 @@
 """Executes statements and scripts, and prints their results in the wording of OrientDB's console.
 
-EXPORT, IMPORT, BACKUP and RESTORE run the corresponding commands of the shell.
+EXPORT, IMPORT, BACKUP and RESTORE are delegated to the corresponding `quiesce` subcommands.
 """
 
 from __future__ import annotations
@@ -90,6 +90,17 @@ from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import Source
 
+Result = TypeVar("Result")
+
+# Maximum number of rows in one table. A longer result is split into several tables.
+_MAX_TABLE_ROWS = 1_000
+# Maximum number of new records to show. The total is always shown.
+_MAX_LISTED_RECORDS = 20
+# The value of SET LIMIT that shows all rows.
+_NO_LIMIT = -1
+# The smallest value that SET WIDTH accepts.
+_MIN_WIDTH = 40
+
 
 class Interpreter:
     """Executes the statements of one session, and prints the results to one output."""
@@ -99,7 +110,7 @@ class Interpreter:
         self._output = output
 
     def run(self, statement: Statement) -> bool:
-        """Execute one statement. Return False after EXIT.
+        """Execute one statement, asking for confirmation if it is destructive. Return False if it was EXIT.
 
         Raises:
             QuiesceError: the statement failed.
@@ -112,6 +123,7 @@ class Interpreter:
                 self._run_control_statement(Rollback())
         if is_destructive(statement):
             self._output.confirm_change(lambda: describe_statement_loss(statement, self._session))
+
         if isinstance(statement, RecordStatement):
             run_dml_statement(statement, self._session, self._output, self._print_returned_rows)
         elif isinstance(statement, ControlStatement):
@@ -123,6 +135,7 @@ class Interpreter:
         return not isinstance(statement, Exit)
 
     def _run_console_statement(self, statement: ConsoleStatement | Select | Explain) -> None:
+        """Dispatch a query, or a console command such as CONNECT, LIST or HELP, to its handler."""
         match statement:
             case Select():
                 self._run_select(statement)
@@ -152,12 +165,14 @@ class Interpreter:
                 assert_never(statement)
 
     def _run_control_statement(self, statement: ControlStatement) -> None:
+        """Execute BEGIN, COMMIT, ROLLBACK, LET or RETURN, and print the outcome."""
         script = self._session.script
         result = script.execute(statement)
         match statement:
             case Begin():
                 self._output.print_result({"transaction": "open"}, "Transaction is running.")
             case Commit():
+                # Records created inside the transaction had temporary ids until now.
                 final_ids = {str(rid): str(final_id) for rid, final_id in script.final_ids.items()}
                 lines = [
                     f"{rid} is now {final_id}." for rid, final_id in islice(final_ids.items(), _MAX_LISTED_RECORDS)
@@ -179,7 +194,8 @@ class Interpreter:
     def _run_select(self, statement: Select) -> None:
         limit = self._session.settings.limit
         if self._session.in_transaction and statement.limit is None and limit >= 0 and not self._output.structured:
-            # A transaction computes all rows at once. One more than the limit shows whether there are more.
+            # Inside a transaction all rows are computed up front, so limit the query. The extra row reveals whether
+            # the result was truncated.
             statement = replace(statement, limit=limit + 1)
         self._print_query_result(lambda: self._session.script.stream_query(statement))
 
@@ -190,19 +206,25 @@ class Interpreter:
         text = f"\n{count} item(s) found. Query executed in {seconds:.3f} sec(s)."
         if has_more:
             more_text = f"LIMIT EXCEEDED: resultset contains more items not displayed (limit={count})"
-            text = f"\n{more_text}; SET LIMIT changes that.{text}"
+            text = f"\n{more_text}. Use SET LIMIT to see more.{text}"
         self._output.print_result({"rows": count, "more": has_more}, text)
 
     def _print_returned_rows(self, rows: Sequence[SqlRow]) -> None:
         count, has_more = self._print_rows(iter(rows))
         if has_more:
-            self._output.print_text(f"\nLIMIT EXCEEDED: {count} of {len(rows)} rows displayed; SET LIMIT changes that.")
+            self._output.print_text(
+                f"\nLIMIT EXCEEDED: {count} of {len(rows)} rows displayed. Use SET LIMIT to see more."
+            )
 
     def _print_rows(self, rows: Iterator[SqlRow]) -> tuple[int, bool]:
-        """Show rows up to the limit. Return their number, and whether there are more. Output for programs has all."""
+        """Print rows, and return the number printed and whether the result was truncated.
+
+        Text output stops at the session's row limit, and is printed in tables of at most `_MAX_TABLE_ROWS` rows. The
+        rows of the first table are kept in `session.result` for DISPLAY RECORD. JSON and YAML output ignores the limit.
+        """
         settings = self._session.settings
         session = self._session
-        limit = -1 if self._output.structured else settings.limit
+        limit = _NO_LIMIT if self._output.structured else settings.limit
         session.result = []
         table: list[SqlRow] = []
         count = 0
@@ -230,6 +252,11 @@ class Interpreter:
             )
 
     def _show_record(self, statement: LoadRecord | DisplayRecord) -> None:
+        """Print a record by id (LOAD RECORD) or by its row number in the last result (DISPLAY RECORD).
+
+        The record becomes the session's current record. A row that is not a record, such as a projection, is only
+        printed.
+        """
         session = self._session
         if isinstance(statement, LoadRecord):
             rows = list(session.script.stream_query(Select(target=RecordTarget((statement.rid,)))))
@@ -239,8 +266,8 @@ class Interpreter:
         else:
             if not 0 <= statement.number < len(session.result):
                 raise InvalidRequest(
-                    detail=f"the last result has {len(session.result)} rows that can be displayed, from 0; "
-                    f"none is number {statement.number}"
+                    detail=f"row {statement.number} is out of range: the last result has {len(session.result)} rows "
+                    "that can be displayed, numbered from 0"
                 )
             row = session.result[statement.number]
             if not isinstance(row, RecordRow):
@@ -254,6 +281,7 @@ class Interpreter:
     # --- databases
 
     def _run_database_statement(self, statement: Connect | Disconnect | CreateDatabase | DropDatabase) -> None:
+        """Execute CONNECT, DISCONNECT, CREATE DATABASE or DROP DATABASE, and update the session's open database."""
         session = self._session
         match statement:
             case Connect(database) if isinstance(session, SnapshotSession):
@@ -279,31 +307,38 @@ class Interpreter:
                 self._drop_database(dropped)
 
     def _call_on_database_cluster(self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
-        """Call `action` with a client of the database's cluster. If that is another cluster, move the session to it."""
-        return (
-            self._session.switch_cluster(database.cluster, action) if database.cluster else action(self._session.client)
-        )
+        """Call `action` with a client for the database's cluster. If the address specifies a cluster, switch to it."""
+        if database.cluster:
+            return self._session.switch_cluster(database.cluster, action)
+        return action(self._session.client)
 
     def _drop_database(self, database: DatabaseAddress | None) -> None:
+        """Drop a database (default: the open one), which may be in another cluster.
+
+        If the session was using the dropped database, it is left without an open database.
+        """
         session = self._session
         name = database.name if database else session.database_name
         in_use = session.database == name
         if database is not None:
             self._warn_ignored_options(database)
+
         if database is None or not database.cluster:
             cluster = session.cluster
             session.client.drop_database(name)
         else:
-            # The session stays at its cluster. Otherwise the next DROP DATABASE would affect the other cluster.
+            # Use a temporary client. If the session switched clusters, the next DROP DATABASE would also affect the
+            # other cluster.
             cluster = database.cluster
             with Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
                 if in_use:
-                    # A client knows the id of its cluster after the first call. Compare the ids before the database is
-                    # dropped.
+                    # The names match, but it is the same database only if the cluster ids match too. A client learns
+                    # its cluster id from its first call, so make one on each client while the database still exists.
                     client.raw.get_definition(name)
                     session.client.raw.get_definition(name)
                     in_use = client.cluster_id == session.client.cluster_id
                 client.drop_database(name)
+
         if in_use:
             session.use_database(None)
         self._output.print_result({"dropped": name, "cluster": cluster}, f"Database '{name}' deleted successfully")
@@ -317,7 +352,7 @@ class Interpreter:
 
     def _warn_ignored_options(self, database: DatabaseAddress) -> None:
         if database.ignored_parts:
-            self._output.print_message(f"Note: without effect: {'; '.join(database.ignored_parts)}.")
+            self._output.print_message(f"Note: ignoring {'; '.join(database.ignored_parts)}.")
 
     def _print_listing(self, object_kind: str) -> None:
         width = self._session.settings.width
@@ -354,6 +389,7 @@ class Interpreter:
     # --- other commands
 
     def _run_utility_statement(self, statement: UtilityStatement) -> None:
+        """Dispatch EXPORT, IMPORT, BACKUP, RESTORE or CHECK DATABASE to its handler."""
         session = self._session
         output = self._output
         match statement.verb, statement.subject:
@@ -371,8 +407,8 @@ class Interpreter:
                 restore_database(session, output, statement.arguments)
             case _:
                 if statement.arguments.lower() not in ("", "-v"):
-                    raise InvalidRequest(detail=f"CHECK DATABASE takes no `{statement.arguments}`")
-                # Imported here, because it imports all code for OrientDB's files.
+                    raise InvalidRequest(detail=f"CHECK DATABASE does not accept `{statement.arguments}`")
+                # Imported here, because it pulls in all the code for OrientDB's file formats.
                 from quiesce_cli.terminal.console.database_check import check_database
 
                 check_database(session, output)
@@ -380,21 +416,20 @@ class Interpreter:
     def _set_or_show_setting(self, statement: SetSetting | ShowSetting) -> None:
         settings = self._session.settings
         if statement.name not in asdict(settings):
-            raise UnfitValue(detail=f"there is no setting `{statement.name}`; there are limit and width")
+            raise UnfitValue(detail=f"unknown setting `{statement.name}`; the available settings are limit and width")
         if isinstance(statement, SetSetting):
             try:
                 value = int(statement.value)
             except ValueError:
-                raise UnfitValue(detail=f"`{statement.value}` is not a number for {statement.name}") from None
-            if value < (-1 if statement.name == "limit" else 40):
-                raise UnfitValue(detail=f"{value} is too small for {statement.name}")
+                raise UnfitValue(detail=f"{statement.name} must be an integer, not `{statement.value}`") from None
+            minimum = _NO_LIMIT if statement.name == "limit" else _MIN_WIDTH
+            if value < minimum:
+                raise UnfitValue(detail=f"{value} is too small for {statement.name}; the minimum is {minimum}")
             setattr(settings, statement.name, value)
         value = getattr(settings, statement.name)
         self._output.print_result({statement.name: value}, f"{statement.name} = {value}")
 
 
-# Maximum number of new records to show. The total is always shown.
-_MAX_LISTED_RECORDS = 20
 _VERBS: dict[type, str] = {
     Insert: "Inserted record",
     CreateVertex: "Created vertex",
@@ -409,7 +444,9 @@ _VERBS: dict[type, str] = {
 def run_dml_statement(
     statement: RecordStatement, session: ConsoleSession, output: Output, print_rows: Callable[[Sequence[SqlRow]], None]
 ) -> None:
-    """Execute a statement that changes records. `print_rows` shows the rows of its RETURN.
+    """Execute a statement that modifies records, and print the new records or the number of affected records.
+
+    If the statement has a RETURN clause, the returned rows are passed to `print_rows`.
 
     Raises:
         PartlyApplied: the statement failed after it had changed some records.
@@ -436,10 +473,10 @@ def run_dml_statement(
 
 
 def _describe_batches(result: StatementResult) -> tuple[dict[str, int], str]:
-    """Return the JSON and the line which say that a statement needed several writes. They are empty if it did not."""
+    """Return the JSON fields and the notice for a statement that was split into batches. Both are empty otherwise."""
     if result.batches <= 1:
         return {}, ""
-    text = f"\nThe changes were applied in {result.batches} batches. Between BEGIN and COMMIT they are one write."
+    text = f"\nThe changes were applied in {result.batches} batches. Use BEGIN and COMMIT to apply changes atomically."
     return {"batches": result.batches}, text
 
 
@@ -468,6 +505,7 @@ def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, ou
 
 
 def _describe_schema_change(statement: SchemaStatement, schema: Schema) -> tuple[str, dict[str, Any]]:
+    """Return the success message and JSON fields for a schema statement. `schema` is the state after the change."""
     match statement:
         case CreateClass(name):
             total = len(schema.definition.classes)
@@ -497,7 +535,7 @@ def _describe_schema_change(statement: SchemaStatement, schema: Schema) -> tuple
             return f"Created index '{name}' successfully.", {"index": name}
         case DropIndex(name):
             return f"Removed index '{name}'.", {"index": name}
-    raise InvalidRequest(detail=f"{type(statement).__name__} changes no schema")
+    raise InvalidRequest(detail=f"{type(statement).__name__} is not a schema statement")
 
 
 _FILE_AND_OPTIONS = re.compile(
@@ -522,14 +560,17 @@ def export_database(session: ConsoleSession, output: Output, arguments: str) -> 
     from quiesce_cli.terminal.commands.data.export import run_export
 
     file, options = split_file_and_options(arguments)
-    _run_click_command(run_export, session, output, [session.database_name, *([file] if file else [])], options)
+    words = [session.database_name]
+    if file:
+        words.append(file)
+    _run_click_command(run_export, session, output, words, options)
 
 
 def export_schema(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute EXPORT SCHEMA [file]: an export without records. It can be imported like any export."""
     file, options = split_file_and_options(arguments)
     if options:
-        raise InvalidRequest(detail=f"EXPORT SCHEMA takes a file, and no options: `{options}`")
+        raise InvalidRequest(detail=f"EXPORT SCHEMA accepts only a file name. Remove `{options}`")
     name = file or f"{session.database_name}-schema"
     export_database(session, output, f'"{name}" -excludeAll -includeSchema=true')
 
@@ -537,9 +578,9 @@ def export_schema(session: ConsoleSession, output: Output, arguments: str) -> No
 def export_record(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute EXPORT RECORD json: print the record that was last loaded or displayed."""
     if arguments.lower() not in ("", "json"):
-        raise StatementNotSupported(what=f"EXPORT RECORD {arguments}", instead=": json is the only form")
+        raise StatementNotSupported(what=f"EXPORT RECORD {arguments}", instead=": json is the only available format")
     if session.record is None:
-        raise InvalidRequest(detail="there is no current record: LOAD RECORD #12:3 makes one the current one")
+        raise InvalidRequest(detail="there is no current record. Load one first, for example with LOAD RECORD #12:3")
     text = format_record_json(session.record)
     output.print_result({"rid": str(session.record.rid), "json": text}, text)
 
@@ -547,44 +588,53 @@ def export_record(session: ConsoleSession, output: Output, arguments: str) -> No
 def import_database(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute IMPORT DATABASE file [-options] into the open database.
 
-    Without -merge=true, the database must have no records. The import replaces it after the whole file is imported and
-    checked. Until then, and if the import fails, the database stays as it is.
+    Without -merge=true, the database must be empty. It is replaced only after the whole file has been imported and
+    checked, so a failed import leaves it unchanged.
     """
     from quiesce_cli.terminal.commands.data.import_ import run_import
     from quiesce_core.orientdb.options import parse_import_options
 
     file, options = split_file_and_options(arguments)
     if not file:
-        raise InvalidRequest(detail="IMPORT DATABASE takes the name of a file")
+        raise InvalidRequest(detail="IMPORT DATABASE requires a file name")
     replace_flags = [] if parse_import_options(options).merge else ["--replace-empty"]
     words = [file, "--database", session.database_name, *replace_flags]
     _run_click_command(run_import, session, output, words, options)
 
 
 def backup_database(session: ConsoleSession, output: Output, arguments: str) -> None:
-    """Execute BACKUP DATABASE [file] [-options]: take a snapshot of the database, and save it to the file."""
+    """Execute BACKUP DATABASE [file] [-options].
+
+    The coordinator takes a snapshot of the open database in its repository. If a file is specified, the snapshot is
+    then also saved to that file. OrientDB's own backup options are accepted, but ignored with a notice.
+    """
     from quiesce_cli.terminal.commands.backups.backup import follow_backup
     from quiesce_cli.terminal.commands.backups.snapshot_save import save_snapshot
 
     file, options = split_file_and_options(arguments)
-    plain, overwrite = (flag in options.lower().split() for flag in _SAVE_OPTIONS)
+    flags = options.lower().split()
+    plain = "-plain" in flags
+    overwrite = "-overwrite" in flags
+    # -plain and -overwrite are valid only with a file.
     ignored = [option for option in options.split() if not file or option.lower() not in _SAVE_OPTIONS]
     for option in ignored:
         if option.partition("=")[0].lower() not in _BACKUP_OPTIONS:
-            raise InvalidRequest(detail=f"BACKUP DATABASE takes no `{option}`")
+            raise InvalidRequest(detail=f"BACKUP DATABASE does not accept `{option}`")
     if ignored:
         output.print_message(
-            f"Note: without effect: {' '.join(ignored)}. Snapshots are always incremental and compressed, and a file "
-            "is always complete."
+            f"Note: ignoring {' '.join(ignored)}. Snapshots are always incremental and compressed, and a snapshot "
+            "file always contains a full backup."
         )
     if file and not overwrite and Path(file).exists():
-        raise InvalidRequest(detail=f"`{file}` exists. Choose another name, or add -overwrite")
-    # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
-    # cluster.
+        raise InvalidRequest(detail=f"`{file}` already exists. Choose another name, or add -overwrite")
+
+    # The session may have switched clusters. This call checks that the database exists there, and lets the client
+    # learn the cluster id.
     session.fetch_schema()
     backups = connect_coordinator(session.coordinator).backups
     backup = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
     snapshot_id = follow_backup(output, session.coordinator, stream_protos(backup.watch()))
+
     if file:
         source = Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file, snapshot=snapshot_id)
         names = [session.database_name]
@@ -592,17 +642,19 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
             save_snapshot(output, source, Path(file), names, plain=plain, overwrite=overwrite)
         except QuiesceError:
             command = shlex.join(("quiesce", "snapshots", "save", snapshot_id, file, "--database", *names))
-            output.print_message(f"The snapshot is in the repository, but the file is not written. Use: {command}")
+            output.print_message(
+                f"The snapshot is in the repository, but the file could not be written. To retry, run: {command}"
+            )
             raise
 
 
 def restore_database(session: ConsoleSession, output: Output, arguments: str) -> None:
-    """Execute RESTORE DATABASE file: replace the open database. It stays under another name."""
+    """Execute RESTORE DATABASE: replace the open database from a snapshot file. The old one is renamed, not deleted."""
     from quiesce_cli.terminal.commands.backups.recover import run_recovery
 
     file, options = split_file_and_options(arguments)
     if not file or options:
-        raise InvalidRequest(detail="RESTORE DATABASE takes the name of a file, and no options")
+        raise InvalidRequest(detail="RESTORE DATABASE requires a file name and accepts no options")
     path = Path(file)
     target = session.database_name
     point = open_user_file(path, session.passphrase_file, check_packs=False)
@@ -611,11 +663,11 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
         output,
         Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file),
         path,
-        # As in OrientDB, the name in a file of one database does not matter.
+        # As in OrientDB, a file with a single database is restored regardless of that database's name.
         database=names[0] if len(names) == 1 else target,
         target_database=target,
         replace=True,
-        # The session may have moved to another cluster than that of the coordinator.
+        # The session may have switched to a cluster that this coordinator does not manage.
         expected_cluster_id=session.client.admin.members().cluster_id,
     )
     session.use_database(target)
@@ -624,13 +676,16 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
 def _run_click_command(
     command: click.Command, session: ConsoleSession, output: Output, words: Sequence[str], options: str
 ) -> None:
-    """Run a command of the shell on the session's cluster. `options` are in OrientDB's syntax.
+    """Run a `quiesce` subcommand with the arguments `words` on the session's cluster. `options` use OrientDB's syntax.
 
     Raises:
         QuiesceError: the command failed.
         InvalidRequest: the arguments are wrong.
     """
-    arguments = [*words, *(["--options", options] if options else []), "--cluster", session.cluster]
+    arguments = list(words)
+    if options:
+        arguments += ["--options", options]
+    arguments += ["--cluster", session.cluster]
     try:
         command.main(arguments, prog_name=f"quiesce {command.name}", obj=output, standalone_mode=False)
     except click.ClickException as error:
@@ -654,7 +709,7 @@ def read_script(path: Path | None) -> str:
             with path.open("rb") as file:
                 content = file.read(MAX_SCRIPT_BYTES + 1)
         if len(content) > MAX_SCRIPT_BYTES:
-            raise reasons.unreadable_script(path=name, detail=f"it has over {MAX_SCRIPT_BYTES >> 20} MiB")
+            raise reasons.unreadable_script(path=name, detail=f"it is larger than {MAX_SCRIPT_BYTES >> 20} MiB")
         return content.decode()
     except OSError as error:
         raise reasons.unreadable_script(path=name, detail=error.strerror or error) from None
@@ -663,23 +718,26 @@ def read_script(path: Path | None) -> str:
 
 
 def run_script(script: str, session: ConsoleSession, output: Output) -> None:
-    """Run the statements of a script until EXIT or the first error.
+    """Validate a whole script, confirm its destructive statements, then run it until EXIT or the first error.
 
     Raises:
-        ConfirmationRequired: a statement is destructive, there was no `--yes`, and there is no terminal to ask on.
+        ConfirmationRequired: a statement is destructive, `--yes` was not specified, and there is no terminal.
             Nothing has been executed.
-        click.Abort: the answer was not yes. Nothing has been executed.
+        click.Abort: the user declined. Nothing has been executed.
         InvalidStatement, InvalidTransaction: the script is not valid. Nothing has been executed.
         QuiesceError: a statement failed. The statements before it have been executed, except for an open transaction.
     """
     pieces = list(split_script(script))
-    # The trees of a long script would not fit into memory, so each statement is parsed twice.
+    # Statements are parsed here and again when they run, because a long script's syntax trees would not fit in memory.
     statements = (parse_statement(piece.text, line=piece.line, column=piece.column) for piece in pieces)
-    check_script(map(session.check_statement, takewhile(lambda statement: not isinstance(statement, Exit), statements)))
-    # A single statement is confirmed when it runs, because only then it is known what it destroys.
+    statements_before_exit = takewhile(lambda statement: not isinstance(statement, Exit), statements)
+    check_script(map(session.check_statement, statements_before_exit))
+
+    # A single statement is instead confirmed when it runs, because the prompt can then show exactly what it destroys.
     if len(pieces) > 1:
         output.confirm_change(lambda: describe_script_loss(pieces))
         output.confirmed = True
+
     interpreter = Interpreter(session, output)
     for piece in pieces:
         statement = parse_statement(piece.text, line=piece.line, column=piece.column)
@@ -690,8 +748,3 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
             if len(pieces) > 1:
                 output.print_message(f"The statement in line {piece.line} failed:")
             raise
-
-
-# Maximum number of rows in one table. A longer result is split into several tables.
-_MAX_TABLE_ROWS = 1_000
-Result = TypeVar("Result")

@@ -28,19 +28,26 @@ from quiesce_cli.terminal.output import Output
 def run_prompt(session: ConsoleSession, output: Output) -> None:
     """Read and execute statements until EXIT or the end of the input.
 
-    An error ends only the current statement. Ctrl-C interrupts the running statement, or clears the input.
+    An error is printed and does not exit the console. Ctrl-C interrupts the running statement, or clears the input.
     """
     interpreter = Interpreter(session, output)
     names = _SchemaNames(session)
     prompt: PromptSession[str] = PromptSession(
-        history=open_history(), completer=StatementCompleter(names), complete_while_typing=False, multiline=True,
+        history=open_history(),
+        completer=StatementCompleter(names),
+        complete_while_typing=False,
+        multiline=True,
         key_bindings=_build_key_bindings(),
-    )  # fmt: skip
-    output.print_message("Type HELP for the commands, EXIT to leave.")
+    )
+    output.print_message("Type HELP for a list of commands, or EXIT to quit.")
     while True:
         names.refresh()
-        location = session.location + ("" if session.database is None else f" db={session.database}")
-        location += " transaction" if session.in_transaction else ""
+        location = session.location
+        if session.database is not None:
+            location += f" db={session.database}"
+        if session.in_transaction:
+            location += " transaction"
+
         try:
             text = prompt.prompt(f"quiesce {{{location}}}> ", prompt_continuation=_format_continuation_prompt)
         except KeyboardInterrupt:
@@ -71,7 +78,7 @@ def _execute_input(text: str, interpreter: Interpreter, output: Output) -> bool:
 
 _WORD = re.compile(r"[\w.$`@:]*\Z")
 _NAME_TERMINALS = frozenset(("NAME", "CLASS_REF", "CLUSTER_REF", "INDEX_REF"))
-# The words of terminals whose name is not itself a keyword.
+# Completions for the grammar terminals whose name is not itself the keyword.
 _KEYWORDS_BY_TERMINAL = {
     "WORD_COMPARATOR": [
         "LIKE", "CONTAINS", "CONTAINSKEY", "CONTAINSVALUE", "CONTAINSALL", "CONTAINSANY", "MATCHES", "INSTANCEOF",
@@ -87,14 +94,14 @@ _KEYWORDS_BY_TERMINAL = {
 
 @cache
 def _find_keyword_terminals() -> frozenset[str]:
-    """Return the terminals whose name is the keyword itself."""
+    """Return the grammar terminals that are named after the keyword they match."""
     return frozenset(
         terminal.name for terminal in get_parser().terminals if str(terminal.pattern.value).upper() == terminal.name
     )
 
 
 def find_next_keywords(text: str) -> tuple[list[str], bool]:
-    """Return the keywords that can follow the beginning of a statement, and whether a name can follow."""
+    """Return the keywords that can follow the partial statement `text`, and whether an identifier can follow."""
     interactive = get_parser().parse_interactive(text)
     try:
         for _ in interactive.iter_parse():
@@ -102,11 +109,12 @@ def find_next_keywords(text: str) -> tuple[list[str], bool]:
     except UnexpectedInput:
         return [], False
     allowed: set[str] = interactive.accepts()  # type: ignore[no-untyped-call]
-    keywords = [
-        keyword
-        for name in sorted(allowed)
-        for keyword in _KEYWORDS_BY_TERMINAL.get(name, [name] if name in _find_keyword_terminals() else [])
-    ]
+    keywords: list[str] = []
+    for terminal in sorted(allowed):
+        if terminal in _KEYWORDS_BY_TERMINAL:
+            keywords += _KEYWORDS_BY_TERMINAL[terminal]
+        elif terminal in _find_keyword_terminals():
+            keywords.append(terminal)
     return keywords, not _NAME_TERMINALS.isdisjoint(allowed)
 
 
@@ -123,8 +131,10 @@ class StatementCompleter(Completer):
         statement = pieces[-1] if pieces and not before.rstrip().endswith(";") else ""
         matched = _WORD.search(statement if not before[-1:].isspace() else "")
         prefix = matched[0] if matched else ""
-        keywords, name_allowed = find_next_keywords(statement[: len(statement) - len(prefix)])
-        choices = [*keywords, *(sorted(set(self._names())) if name_allowed else [])]
+
+        choices, name_allowed = find_next_keywords(statement[: len(statement) - len(prefix)])
+        if name_allowed:
+            choices += sorted(set(self._names()))
         for choice in choices:
             if choice.lower().startswith(prefix.lower()):
                 yield Completion(choice, start_position=-len(prefix))
@@ -149,7 +159,7 @@ def open_history() -> History:
 
 
 def is_input_complete(text: str) -> bool:
-    """Return whether Enter executes the input. It does after a semicolon, or if the last statement is complete."""
+    """Return whether Enter should execute the input: it ends with a semicolon or with a complete statement."""
     pieces = [piece.text for piece in split_script(text)]
     return not pieces or text.rstrip().endswith(";") or not is_incomplete_statement(pieces[-1])
 
@@ -171,7 +181,7 @@ def _build_key_bindings() -> KeyBindings:
 
 
 class _SchemaNames:
-    """Names of classes, properties, record clusters and indexes in the open database. `refresh` reads them again."""
+    """Caches the class, property, record cluster and index names of the open database, for completion."""
 
     def __init__(self, session: ConsoleSession) -> None:
         self._session = session

@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 class ConsoleSettings:
     """The settings that SET changes.
 
-    `limit` is the maximum number of rows to show (-1: all), `width` the maximum length of a line.
+    `limit` is the maximum number of rows to show (-1 for all), and `width` is the maximum line length.
     """
 
     limit: int = 20
@@ -52,21 +52,22 @@ class ConsoleSession:
     settings: ConsoleSettings = field(default_factory=ConsoleSettings)
     result: list[SqlRow] = field(default_factory=list)
     record: RecordRow | None = None
-    # For the files of BACKUP DATABASE and RESTORE DATABASE.
+    # Contains the passphrase for the snapshot files of BACKUP DATABASE and RESTORE DATABASE.
     passphrase_file: Path | None = None
     _script: ScriptSession | None = None
 
     @property
     def client(self) -> Client:
-        """The client of the cluster. Raises StatementNotSupported in a session without one."""
+        """The cluster client. Raises StatementNotSupported in a snapshot session, which has no client."""
         if self._client is None:
             raise _build_needs_cluster_error()
         return self._client
 
     @property
     def script(self) -> ScriptSession:
-        """The variables and the transaction in the open database. Raises NoDatabaseChosen."""
-        # A script session stays with one database. A new one finds the database that has the name now.
+        """The script session, which holds the variables and the open transaction. Raises NoDatabaseChosen."""
+        # A script session is bound to one database. Unless it holds state, open a new session, because the name may
+        # now refer to a different database.
         if self._script is None or not self._script.has_state:
             self._script = self._open_script_session()
         return self._script
@@ -92,7 +93,7 @@ class ConsoleSession:
 
     @property
     def first_address(self) -> str:
-        """The address of the cluster in the prompt: the first host and port."""
+        """The first host and port of the cluster address, as shown in the prompt."""
         return self.cluster.partition(",")[0]
 
     @property
@@ -101,7 +102,7 @@ class ConsoleSession:
         return self.first_address
 
     def check_statement(self, statement: Statement) -> Statement:
-        """Return a statement, or raise an error if this kind of session cannot run it. A cluster runs all."""
+        """Return `statement`, or raise an error if this session cannot run it. A cluster session can run anything."""
         return statement
 
     def list_database_names(self) -> list[str]:
@@ -116,7 +117,7 @@ class ConsoleSession:
         self._script = None
 
     def switch_cluster(self, cluster: str, action: Callable[[Client], Result]) -> Result:
-        """Call `action` with a client of another cluster, and switch to that cluster with no open database.
+        """Call `action` with a client for another cluster, then switch to that cluster with no database open.
 
         If `action` fails, the session does not change.
         """
@@ -133,7 +134,7 @@ class ConsoleSession:
         return result
 
     def close(self) -> None:
-        """Roll an open transaction back, and close the connections."""
+        """Roll back any open transaction, and close the connections."""
         if self._script is not None:
             self._script.close()
         self.client.close()
@@ -144,9 +145,9 @@ class ConsoleSession:
 
 
 class SnapshotSession(ConsoleSession):
-    """A session on one snapshot. It has no client, so no statement can reach a cluster by mistake.
+    """A read-only session on a recovery point. It has no client, so no statement can reach a cluster by mistake.
 
-    It raises the errors of `open_point`.
+    The constructor raises the same errors as `open_point`.
     """
 
     def __init__(self, source: Source, database: str) -> None:
@@ -212,5 +213,5 @@ class SnapshotSession(ConsoleSession):
 
 def _build_needs_cluster_error() -> StatementNotSupported:
     return StatementNotSupported(
-        what="This command on a snapshot", instead=": start the console without --snapshot or --at"
+        what="Running this command on a snapshot", instead=": start the console without --snapshot or --at"
     )

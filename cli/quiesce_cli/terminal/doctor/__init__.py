@@ -1,7 +1,7 @@
-"""The checks of `quiesce doctor`: what is often wrong with a cluster and its hosts, and what to do about it.
+"""The checks of `quiesce doctor`, which detect common problems in a cluster and on its hosts, and suggest remedies.
 
-`cluster.py` shows the conditions of the cluster, and `host.py` examines the machine of a daemon. Each such check
-is a function that yields the problems that it finds. `run_checks` runs them. A check never changes anything.
+`cluster.py` reports the cluster's conditions, and `host.py` examines the machine that a daemon runs on. A host check
+is a function that yields problems, and is run by `run_checks`. A check must never change anything.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from typing import NamedTuple, TypeVar
 from quiesce_coordinator.health.conditions import Severity
 
 Subject = TypeVar("Subject")
-# No check needs longer, unless a file system does not answer.
+# A check takes this long only if a file system hangs.
 CHECK_TIMEOUT_S = 15.0
 
 
 class Problem(NamedTuple):
-    """A problem that a check has found."""
+    """A problem found by a check."""
 
     severity: Severity
     text: str
@@ -29,17 +29,17 @@ class Problem(NamedTuple):
 
 
 def make_warning(text: str, remedy: str) -> Problem:
-    """Return a problem that is a warning."""
+    """Return a problem with severity WARNING."""
     return Problem(Severity.WARNING, text, remedy)
 
 
 def make_error(text: str, remedy: str) -> Problem:
-    """Return a problem that is an error."""
+    """Return a problem with severity ERROR."""
     return Problem(Severity.ERROR, text, remedy)
 
 
 class DoctorCheck(NamedTuple):
-    """A check with its name, and the text for the case that it finds no problem."""
+    """A named check. `ok_text` is shown if it finds no problems."""
 
     name: str
     find_problems: Callable[..., Iterable[Problem]]
@@ -54,13 +54,13 @@ class Diagnosis:
     severity: Severity
     text: str
     remedy: str = ""
-    # Only if the line shows a condition of the cluster.
+    # `kind` and `subject` are set only if this line reports a cluster condition.
     kind: str = ""
     subject: str = ""
 
 
 def run_checks(checks: Sequence[DoctorCheck], subject: Subject) -> Iterator[Diagnosis]:
-    """Run checks on the same subject. Yield a finding for each problem, or one for a check without any."""
+    """Run each check on `subject`. Yield a diagnosis for each problem, and an OK line for each check that passes."""
     for check in checks:
         problems = _run_check_with_timeout(check, subject)
         yield from (Diagnosis(check.name, *problem) for problem in problems)
@@ -69,7 +69,7 @@ def run_checks(checks: Sequence[DoctorCheck], subject: Subject) -> Iterator[Diag
 
 
 def _run_check_with_timeout(check: DoctorCheck, subject: object) -> list[Problem]:
-    """Run a check in its own thread. A call to a network file system whose server is gone may never return."""
+    """Run a check in its own thread, because a call to an unreachable network file system may never return."""
     future: Future[list[Problem]] = Future()
 
     def run_check() -> None:
@@ -82,8 +82,8 @@ def _run_check_with_timeout(check: DoctorCheck, subject: object) -> list[Problem
     try:
         return future.result(CHECK_TIMEOUT_S)
     except TimeoutError:
-        return [make_error("This check does not end", "A network file system may not answer. `mount` lists them.")]
+        remedy = "A network file system may be unresponsive. Run `mount` to list the mounted file systems."
+        return [make_error("This check timed out", remedy)]
     except OSError as error:
-        return [
-            make_warning(f"This check is not complete: {error}", "Run the command as root, or as the daemon's user.")
-        ]
+        remedy = "Run the command as root, or as the daemon's user."
+        return [make_warning(f"This check could not be completed: {error}", remedy)]

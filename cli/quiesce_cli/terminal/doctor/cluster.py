@@ -1,4 +1,4 @@
-"""The doctor's lines about a running cluster: its conditions, and what is wrong between it and this machine."""
+"""Diagnoses a running cluster for `quiesce doctor`: its conditions, and problems that only this machine can see."""
 
 from __future__ import annotations
 
@@ -16,55 +16,70 @@ from quiesce_coordinator.health.state import HealthState
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.signed_tokens import read_token_expiry_ms
 
-# Small corrections of the clocks leave log time a little ahead. That is not worth a warning.
+# Small clock corrections leave log time slightly ahead, which is not worth a warning.
 _MAX_LOG_TIME_AHEAD_MS = 60_000
 _HEALTHY_TEXTS = {
-    Topic.MEMBERS: "All nodes answer, and one is the leader.",
+    Topic.MEMBERS: "All nodes are reachable, and the cluster has a leader.",
     Topic.CLOCKS: "All clocks agree within a second.",
-    Topic.VERSIONS: "All daemons have the same version.",
-    Topic.DISKS: "All nodes that answer have enough free space.",
-    Topic.CERTIFICATES: "No certificate and no authority expires within 30 days.",
-    Topic.COORDINATOR: "A coordinator runs the backups.",
-    Topic.BACKUPS: "No backup, copy or test restore is late or has failed.",
-    Topic.KIT: "The recovery kit is current.",
+    Topic.VERSIONS: "All daemons run the same version.",
+    Topic.DISKS: "All reachable nodes have enough free space.",
+    Topic.CERTIFICATES: "No certificate or certificate authority expires within 30 days.",
+    Topic.COORDINATOR: "A coordinator is available to run backups.",
+    Topic.BACKUPS: "There are no overdue or failed backups, copies or restore drills.",
+    Topic.KIT: "The recovery kit is up to date.",
 }
 _TOPICS = {kind.value: kind.topic for kind in ConditionKind}
 
 
 def diagnose_cluster(report: HealthReport) -> Iterator[Diagnosis]:
-    """Yield a line for each condition. If the whole state is known, also yield one for each topic without any."""
+    """Yield a diagnosis for each condition in the report, grouped by topic, and warn about missing alarms.
+
+    Healthy topics get an OK line, but only if the report is complete. Otherwise a topic may look healthy merely
+    because it could not be checked.
+    """
     conditions = list(map(Condition.from_message, report.conditions))
-    is_known = not any(condition.kind in {*BLINDING_KINDS, ConditionKind.NO_COORDINATOR} for condition in conditions)
+    # These conditions mean that some checks could not run.
+    incomplete_kinds = {*BLINDING_KINDS, ConditionKind.NO_COORDINATOR}
+    is_complete = not any(condition.kind in incomplete_kinds for condition in conditions)
     for topic in Topic:
-        # A newer coordinator may know more kinds.
+        # A newer coordinator may report unknown condition kinds. Those are listed under the coordinator topic.
         matching = [condition for condition in conditions if _TOPICS.get(condition.kind, Topic.COORDINATOR) is topic]
         yield from (_condition_to_diagnosis(topic, condition) for condition in matching)
-        if is_known:
+        if is_complete:
             yield from (Diagnosis(topic, Severity.OK, text) for text in _list_healthy_texts(topic, matching, report))
-    # This is no condition: whoever reads conditions from the metrics or a script has an alarm already.
+
+    # This is not a cluster condition, because operators who monitor conditions by metrics or scripts already have
+    # an alarm.
     for coordinator in report.coordinators:
         if coordinator.answers and coordinator.lacks_alarm:
             yield Diagnosis(
-                "alarms", Severity.WARNING, f"Coordinator {coordinator.address} has no webhook and no heartbeat",
-                "Set `webhook` and `heartbeats`, so that backups cannot stop unnoticed: docs/guide/monitoring.md. If "
-                "this is intended, for example with Prometheus, set `external_alarms = true`.",
-            )  # fmt: skip
+                "alarms",
+                Severity.WARNING,
+                f"Coordinator {coordinator.address} has no webhook and no heartbeat",
+                "Set `webhook` and `heartbeats` so that you are alerted if backups stop (see "
+                "docs/guide/monitoring.md). If you use external monitoring such as Prometheus, set "
+                "`external_alarms = true`.",
+            )
 
 
 def _list_healthy_texts(topic: Topic, conditions: Sequence[Condition], report: HealthReport) -> list[str]:
+    """Return the OK lines for a topic, given its conditions. Each repository without errors gets its own line."""
     if topic is Topic.REPOSITORIES:
-        return [
-            f"Repository {status.name} is {format_protection(status.actual.encrypted, status.actual.lock_days)}"
-            + ("" if status.actual.encrypted else ". Its snapshots contain no users")
-            for status in report.repositories
-            if not any(
-                condition.subject == status.name and condition.severity is Severity.ERROR for condition in conditions
-            )
-        ]
+        failing_names = {condition.subject for condition in conditions if condition.severity is Severity.ERROR}
+        lines = []
+        for status in report.repositories:
+            if status.name in failing_names:
+                continue
+            line = f"Repository {status.name} is {format_protection(status.actual.encrypted, status.actual.lock_days)}"
+            if not status.actual.encrypted:
+                line += ". Its snapshots contain no users"
+            lines.append(line)
+        return lines
+
     if conditions:
         return []
     if topic is Topic.BACKUPS and report.replication.role == CLUSTER_ROLE_STANDBY:
-        return ["The standby follows the archive. It makes no backups: check them on the primary."]
+        return ["The standby follows the archive and takes no backups of its own. Check backups on the primary."]
     if topic is Topic.KIT and not any(status.actual.encrypted for status in report.repositories):
         return ["No repository is known to be encrypted, so no recovery kit is required."]
     return [_HEALTHY_TEXTS[topic]]
@@ -77,7 +92,12 @@ def _condition_to_diagnosis(topic: Topic, condition: Condition) -> Diagnosis:
 
 
 def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: Credentials) -> Iterator[Diagnosis]:
-    """Yield what no coordinator can see. `state` is what the nodes have answered this command."""
+    """Yield the problems that the coordinator's health `report` does not cover.
+
+    These are clock skew and unreachable nodes as seen from this machine, a version mismatch between this command and
+    the nodes, an expiring token, and log timestamps that are ahead of the nodes' clocks. `state` contains the node
+    statuses that this command fetched directly.
+    """
     reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
     for condition in find_conditions(state):
         is_own_clock = condition.key == (ConditionKind.CLOCK_SKEW, "")
@@ -85,25 +105,34 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
         if (is_own_clock or is_unreachable) and condition.key not in reported_keys:
             diagnosis = _condition_to_diagnosis(Topic.MEMBERS, condition)
             yield Diagnosis("this machine", diagnosis.severity, diagnosis.text, diagnosis.remedy)
+
     versions = {status.version for status in state.statuses.values()}
     if versions and __version__ not in versions:
         yield Diagnosis(
-            "this machine", Severity.WARNING, f"This command has version {__version__}, and the nodes {max(versions)}",
-            "Use the version of the nodes. A node refuses requests that it does not know.",
-        )  # fmt: skip
-    # A daemon's certificate gives a function that signs new tokens.
-    expires_ms = read_token_expiry_ms(token) if isinstance(token := credentials["token"], str) else 0
+            "this machine",
+            Severity.WARNING,
+            f"This command is version {__version__}, but the nodes run {max(versions)}",
+            "Use the same version as the nodes, because they reject requests that they do not recognize.",
+        )
+
+    # With a daemon certificate, the credential is not a string but a function that signs new tokens.
+    token = credentials["token"]
+    expires_ms = read_token_expiry_ms(token) if isinstance(token, str) else 0
     if 0 < expires_ms < state.now_ms + EXPIRY_WARNING_MS:
         yield Diagnosis(
-            "this machine", Severity.WARNING, f"The token of this command is valid until {format_time(expires_ms)}",
-            "Create an administrator, and log in with it: docs/guide/security.md",
-        )  # fmt: skip
-    # This is no condition, because nothing can end it.
+            "this machine",
+            Severity.WARNING,
+            f"Your access token is only valid until {format_time(expires_ms)}",
+            "Create an administrator account and log in with it. See docs/guide/security.md",
+        )
+
+    # This is not a cluster condition, because an operator can do nothing to clear it.
     ahead_ms = min((status.log_time_ms - status.clock_ms for status in state.statuses.values()), default=0)
     if ahead_ms > _MAX_LOG_TIME_AHEAD_MS and all(status.clock_ms for status in state.statuses.values()):
         yield Diagnosis(
-            "log time", Severity.WARNING,
-            f"Log time is {format_duration(ahead_ms / 1000)} ahead, so most clocks were wrong in the past",
-            "Look for snapshots with times in the future: quiesce snapshots. Retention keeps them, so delete them by "
-            "hand. New snapshots have the right time. Log time cannot go back, and the cluster works with it.",
-        )  # fmt: skip
+            "log time",
+            Severity.WARNING,
+            f"Log time is {format_duration(ahead_ms / 1000)} ahead, because most nodes' clocks were wrong in the past",
+            "Run `quiesce snapshots` and manually delete any snapshots dated in the future, because retention keeps "
+            "them. New snapshots get correct timestamps. Log time cannot be rolled back, but the cluster still works.",
+        )

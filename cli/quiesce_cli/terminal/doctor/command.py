@@ -1,4 +1,4 @@
-"""quiesce doctor: finds frequent mistakes in a cluster and on its hosts, and says what to do."""
+"""The `quiesce doctor` command: checks a cluster and its hosts for common problems, and suggests remedies."""
 
 from __future__ import annotations
 
@@ -28,16 +28,17 @@ config_option = click.option(
     multiple=True,
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Also examine this machine, for the daemon with this configuration. Can be repeated.",
+    help="Also check that this machine is set up correctly for the node or coordinator configured in FILE. Can be "
+    "repeated.",
 )
 
 
 class DoctorReport(NamedTuple):
-    """The findings, and the answers and configurations that were examined."""
+    """The findings, together with the daemon configurations and node statuses that they are based on."""
 
     findings: Sequence[Diagnosis]
     daemons: Sequence[HostedDaemon]
-    # The addresses that were asked, and the answers of the nodes.
+    # The coordinator addresses that were queried.
     coordinator: str
     state: HealthState
 
@@ -48,15 +49,16 @@ class DoctorReport(NamedTuple):
 @coordinator_option
 @pass_output
 def run_doctor(output: Output, files: Sequence[Path], cluster: str, coordinator: str) -> int:
-    """Find frequent mistakes in a cluster and on its machines, and say what to do. It changes nothing.
+    """Check a cluster and its hosts for common problems, and suggest fixes.
 
     $ quiesce doctor
 
-    It shows the conditions of `quiesce status`, and what it has checked.
+    Shows the same problems as `quiesce status`, plus the checks that passed. Nothing is modified.
 
-    On the machine of a daemon, --config also examines ports, clock, limits, disk, certificate and permissions, also
-    before the first start. Run it as root or as the user of the daemon. The exit code is 0 without errors, and 9 if
-    there are some.
+    On a machine that hosts a daemon, add --config to also check its ports, clock, resource limits, disk, certificate
+    and file permissions. This works even before the daemon's first start. Run it as root or as the daemon's user.
+
+    Exits with 9 if any check reports an error, and with 0 otherwise.
     """
     findings = run_all_checks(files, cluster, coordinator).findings
     counts = {severity: sum(finding.severity is severity for finding in findings) for severity in Severity}
@@ -78,7 +80,42 @@ def format_findings(findings: Iterable[Diagnosis]) -> str:
 
 
 def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str) -> DoctorReport:
-    """Run all checks. With configuration files, the daemons' own certificates and addresses are used."""
+    """Check the daemon configuration files, then this machine, then the running cluster.
+
+    This machine is checked only if a valid configuration file is given. In that case, the cluster is contacted with
+    the daemons' own certificates, and addresses from the files override `cluster` and `coordinator`.
+    """
+    daemons, findings = _read_daemon_configs(config_files)
+    if daemons:
+        _use_daemon_credentials(daemons)
+        findings += run_checks(HOST_CHECKS, daemons)
+        local_addresses = [to_client_address(daemon.listen) for daemon in daemons if daemon.node_id]
+        peer_addresses = [to_client_address(peer) for daemon in daemons for peer in daemon.peer_addresses]
+        cluster = ",".join(dict.fromkeys(local_addresses + peer_addresses))
+        # A daemon without a node id is a coordinator.
+        coordinator = next((daemon.listen for daemon in daemons if not daemon.node_id), coordinator)
+
+    report, state = asyncio.run(read_health(cluster, coordinator))
+    if state.cluster_error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
+        remedy = "This is normal before the first start. Start the nodes."
+        findings.append(Diagnosis("members", Severity.WARNING, "No cluster node is reachable", remedy))
+        return DoctorReport(findings, daemons, coordinator, state)
+
+    # Node configurations contain no coordinator addresses. If only nodes run here, the coordinator may simply be at
+    # another address, so failing to reach it is only a warning.
+    hosts_only_nodes = bool(daemons) and all(daemon.node_id for daemon in daemons)
+    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state, find_credentials(cluster))):
+        if finding.kind == ConditionKind.NO_COORDINATOR and hosts_only_nodes and not report.coordinators:
+            text = f"No coordinator is reachable at {coordinator}, so backups were not checked"
+            remedy = "If the coordinator runs on another machine, specify its address with --coordinator."
+            findings.append(Diagnosis(finding.check, Severity.WARNING, text, remedy))
+        else:
+            findings.append(finding)
+    return DoctorReport(findings, daemons, coordinator, state)
+
+
+def _read_daemon_configs(config_files: Sequence[Path]) -> tuple[list[HostedDaemon], list[Diagnosis]]:
+    """Return the daemons with valid configuration files, and the findings: an error per invalid file, or an OK line."""
     daemons = []
     findings = []
     for file in config_files:
@@ -86,39 +123,19 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
             daemons.append(read_daemon_config(file))
         except InvalidConfiguration as error:
             problem = error.fields["detail"]
-            remedy = "Correct the file: docs/reference/settings.md"
+            remedy = "Fix the configuration file. See docs/reference/settings.md"
             findings.append(Diagnosis("configuration", Severity.ERROR, problem, remedy))
     if config_files and not findings:
-        findings.append(
-            Diagnosis("configuration", Severity.OK, f"{', '.join(map(str, config_files))}: no mistake found")
-        )
-    if daemons:
-        with contextlib.suppress(FileUnusable):
-            # A check reports unusable certificates.
-            for directory in {daemon.certificates for daemon in daemons if daemon.certificates is not None}:
-                use_certificates(directory)
-        if any(daemon.insecure for daemon in daemons):
-            allow_plain_text()
-        findings += run_checks(HOST_CHECKS, daemons)
-        local_addresses = [to_client_address(daemon.listen) for daemon in daemons if daemon.node_id]
-        cluster = ",".join(
-            dict.fromkeys(
-                [*local_addresses, *(to_client_address(node) for daemon in daemons for node in daemon.peer_addresses)]
-            )
-        )
-        coordinator = next((daemon.listen for daemon in daemons if not daemon.node_id), coordinator)
-    report, state = asyncio.run(read_health(cluster, coordinator))
-    if state.cluster_error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
-        remedy = "Before the first start, this is normal: start the nodes."
-        findings.append(Diagnosis("members", Severity.WARNING, "No node of the cluster answers", remedy))
-        return DoctorReport(findings, daemons, coordinator, state)
-    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state, find_credentials(cluster))):
-        # The configuration of a node does not say where the coordinators are.
-        may_run_elsewhere = daemons and all(daemon.node_id for daemon in daemons) and not report.coordinators
-        if finding.kind == ConditionKind.NO_COORDINATOR and may_run_elsewhere:
-            text = f"No coordinator answers at {coordinator}, so the backups are not checked"
-            remedy = "If it runs on another machine, give its address with --coordinator."
-            findings.append(Diagnosis(finding.check, Severity.WARNING, text, remedy))
-        else:
-            findings.append(finding)
-    return DoctorReport(findings, daemons, coordinator, state)
+        file_names = ", ".join(map(str, config_files))
+        findings.append(Diagnosis("configuration", Severity.OK, f"{file_names}: no problems found"))
+    return daemons, findings
+
+
+def _use_daemon_credentials(daemons: Sequence[HostedDaemon]) -> None:
+    """Make this process connect with the daemons' certificates and `insecure` setting."""
+    # Unusable certificates are reported later, by a host check.
+    with contextlib.suppress(FileUnusable):
+        for directory in {daemon.certificates for daemon in daemons if daemon.certificates is not None}:
+            use_certificates(directory)
+    if any(daemon.insecure for daemon in daemons):
+        allow_plain_text()

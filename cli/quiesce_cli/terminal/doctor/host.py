@@ -1,4 +1,7 @@
-"""Checks of the machine of a daemon, also before its first start. They read the configuration as the daemon does."""
+"""The host checks of `quiesce doctor --config`: ports, connectivity, clock, limits, disks, TLS and permissions.
+
+They parse the configuration exactly as the daemon does, and also work before the daemon's first start.
+"""
 
 from __future__ import annotations
 
@@ -48,25 +51,25 @@ _VOLATILE_FILE_SYSTEMS = frozenset(("ramfs", "tmpfs"))
 _NETWORK_FILE_SYSTEMS = frozenset(
     ("9p", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs", "nfs4", "smb3")
 )
-# The answer of adjtimex(2) if no program synchronizes the clock.
+# The return value of adjtimex(2) if the clock is not synchronized.
 _TIME_ERROR = 5
 
 
 @dataclass(frozen=True, slots=True)
 class HostedDaemon:
-    """A daemon of this machine: the part of its configuration that the checks need. The fields are keys of the file."""
+    """The settings of a local daemon that the checks need. Field names match the keys in its configuration file."""
 
     listen: str
     metrics: str
     certificates: Path | None
     insecure: bool = False
-    # Only of a node.
+    # Node settings. A coordinator has `node_id` 0.
     node_id: int = 0
     data: Path | None = None
     members: Mapping[int, str] = field(default_factory=dict)
     join: Sequence[str] = ()
     disk_reserve: int | None = None
-    # Only of a coordinator.
+    # Coordinator settings.
     cluster: Sequence[str] = ()
     repositories: Mapping[str, str] = field(default_factory=dict)
     # The whole configuration, after parsing.
@@ -74,24 +77,26 @@ class HostedDaemon:
 
     @property
     def name(self) -> str:
-        """The name for messages."""
+        """The daemon's name in messages."""
         return f"node {self.node_id}" if self.node_id else "the coordinator"
 
     @property
     def listen_addresses(self) -> list[str]:
-        """All addresses on which it listens."""
-        service_addresses = (
+        """All addresses that the daemon listens on."""
+        addresses = (
             [to_client_address(self.listen), to_internal_address(self.listen)] if self.node_id else [self.listen]
         )
-        return [*service_addresses, *([self.metrics] if self.metrics else [])]
+        if self.metrics:
+            addresses.append(self.metrics)
+        return addresses
 
     @property
     def peer_addresses(self) -> list[str]:
-        """The addresses of other nodes, as far as the configuration names them."""
+        """The addresses of the other nodes listed in the configuration."""
         return [*(address for node, address in self.members.items() if node != self.node_id), *self.join, *self.cluster]
 
     def has_started(self) -> bool:
-        """Return whether the data directory belongs to a node already."""
+        """Return whether a node has initialized the data directory. Assume it has if the directory is unreadable."""
         with contextlib.suppress(OSError):
             return self.data is not None and (self.data / "identity.json").exists()
         return True
@@ -102,7 +107,7 @@ class HostedDaemon:
 
 
 def read_daemon_config(file: Path) -> HostedDaemon:
-    """Return the daemon of a configuration file.
+    """Parse a node or coordinator configuration file.
 
     Raises:
         InvalidConfiguration: the daemon would refuse the file.
@@ -123,24 +128,32 @@ def read_daemon_config(file: Path) -> HostedDaemon:
 
 
 def find_lock_owner_pid(file: Path) -> int:
-    """Return the id of the process that has locked a file with flock(2); 0 if there is none. It does not lock it."""
+    """Return the id of the process that holds an flock(2) lock on `file`, or 0. This does not take the lock."""
     try:
         file_stat = file.stat()
         locks = Path("/proc/locks").read_text().splitlines()
     except OSError:
         return 0
     inode_key = f"{os.major(file_stat.st_dev):02x}:{os.minor(file_stat.st_dev):02x}:{file_stat.st_ino}"
-    return next((int(parts[4]) for parts in map(str.split, locks) if parts[1] == "FLOCK" and parts[5] == inode_key), 0)
+    # A line looks like `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`.
+    for parts in map(str.split, locks):
+        if parts[1] == "FLOCK" and parts[5] == inode_key:
+            return int(parts[4])
+    return 0
+
+
+def _capitalize_first(text: str) -> str:
+    return text[0].upper() + text[1:]
 
 
 # --- ports
 
 
 def check_ports(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Find addresses that another process uses, or that do not belong to this machine."""
+    """Report listen addresses that are in use or do not belong to this machine, unless the daemon is running."""
     if daemon.find_running_pid():
         return
-    refused: dict[str, list[str]] = {}
+    addresses_by_error: dict[str, list[str]] = {}
     for address in daemon.listen_addresses:
         try:
             check_address_free(address)
@@ -148,34 +161,40 @@ def check_ports(daemon: HostedDaemon) -> Iterator[Problem]:
             if not is_error(error, reasons.address_in_use):
                 raise
             if not daemon.node_id and is_service_reachable(address, "quiesce.v1.Backups"):
-                # It is the coordinator itself.
+                # The coordinator itself is listening on this port.
                 return
-            refused.setdefault(error.fields["detail"], []).append(address)
-    for detail, addresses in refused.items():
+            addresses_by_error.setdefault(error.fields["detail"], []).append(address)
+    for detail, addresses in addresses_by_error.items():
         yield make_error(
-            f"{daemon.name[0].upper()}{daemon.name[1:]} cannot listen on {', '.join(addresses)}: {detail}",
+            f"{_capitalize_first(daemon.name)} cannot listen on {', '.join(addresses)}: {detail}",
             "Stop the process that uses the port (`ss -ltnp` shows it), or change the address in the configuration.",
         )
 
 
 def check_connections(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Find other nodes to which this machine cannot connect."""
+    """Try a TCP connection to each configured peer in parallel, and report the failures.
+
+    A refused connection is only a warning, because the peer may not have been started yet.
+    """
     addresses = {to_client_address(address) for address in daemon.peer_addresses}
-    addresses |= {to_internal_address(address) for address in daemon.members.values()} if daemon.node_id else set()
+    if daemon.node_id:
+        addresses |= {to_internal_address(address) for address in daemon.members.values()}
     peers = sorted(addresses - set(daemon.listen_addresses))
     with ThreadPoolExecutor(max(len(peers), 1)) as pool:
         errors = dict(zip(peers, pool.map(_try_connect, peers), strict=True))
-    if refused := [address for address, error in errors.items() if isinstance(error, ConnectionRefusedError)]:
+
+    refused = [address for address, error in errors.items() if isinstance(error, ConnectionRefusedError)]
+    if refused:
         yield make_warning(
-            f"Nothing listens at {', '.join(refused)}",
-            "Start these nodes. If they run, a firewall refuses the connection.",
+            f"Connection refused by {', '.join(refused)}",
+            "Start these nodes. If they are already running, check whether a firewall is rejecting the connection.",
         )
     for address, error in errors.items():
         if isinstance(error, socket.gaierror):
-            yield make_error(f"The host name in {address} is not known", "Correct it, or add it to the DNS.")
+            yield make_error(f"Cannot resolve the host name in {address}", "Correct the name, or add it to DNS.")
         elif error is not None and address not in refused:
             yield make_error(
-                f"No connection to {address}: {error.strerror or error}",
+                f"Cannot connect to {address}: {error.strerror or error}",
                 "Open this port in the firewalls between the two machines.",
             )
 
@@ -193,37 +212,35 @@ def _try_connect(address: str) -> OSError | None:
 
 
 def check_clock(_: Sequence[HostedDaemon]) -> Iterator[Problem]:
-    """Find out whether a program synchronizes the clock."""
+    """Warn if the system clock is not synchronized."""
     if _read_clock_sync_state() == _TIME_ERROR:
-        yield make_warning(
-            "No program synchronizes the clock of this machine", "Install chrony, or another NTP client."
-        )
+        yield make_warning("This machine's clock is not synchronized", "Install chrony or another NTP client.")
 
 
 def _read_clock_sync_state() -> int:
-    """Call adjtimex(2) without a change."""
+    """Return the clock state from a read-only adjtimex(2) call."""
     return int(ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)))
 
 
 def check_open_files(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Find out whether the daemon may open enough files. It raises the soft limit itself."""
+    """Warn if the hard limit on open files is too low. The daemon raises the soft limit itself."""
     needed = CONNECTIONS + RESERVED_FILES
     if pid := daemon.find_running_pid():
         limit = _read_open_files_limit(pid)
         subject = daemon.name
     else:
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        subject = "a process of this session"
+        _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        subject = "a process started from this session"
     if limit != resource.RLIM_INFINITY and limit < needed:
         yield make_warning(
-            f"{subject[0].upper()}{subject[1:]} may open only {limit:,} files, "
-            f"and needs {needed:,} for all its clients",
-            "Set LimitNOFILE=65536 in the systemd unit, or `ulimits` of the container.",
+            f"{_capitalize_first(subject)} may open only {limit:,} files, "
+            f"but needs {needed:,} to serve the maximum number of clients",
+            "Set LimitNOFILE=65536 in the systemd unit, or raise the container's `ulimits`.",
         )
 
 
 def _read_open_files_limit(pid: int) -> int:
-    """Return the maximum number of open files of a process. If it has just ended, there is no limit."""
+    """Return a process's hard limit on open files, or RLIM_INFINITY if the process has just exited."""
     with contextlib.suppress(OSError, StopIteration):
         lines = Path(f"/proc/{pid}/limits").read_text().splitlines()
         hard = next(line for line in lines if line.startswith("Max open files")).split()[4]
@@ -235,7 +252,7 @@ def _read_open_files_limit(pid: int) -> int:
 
 
 def check_disks(daemons: Sequence[HostedDaemon]) -> Iterator[Problem]:
-    """Find data directories on unsuitable or slow disks, or on the disk that also has the backups."""
+    """Report data directories whose disk is unsuitable, nearly full, slow, or shared with a backup repository."""
     for daemon in daemons:
         if daemon.data is None:
             continue
@@ -244,31 +261,35 @@ def check_disks(daemons: Sequence[HostedDaemon]) -> Iterator[Problem]:
         yield from _check_free_space(daemon, directory)
         yield from _check_fsync_latency(daemon.data, measure_fsync_s(directory))
         for other in daemons:
-            for address in other.repositories.values():
-                if (
-                    address.startswith("/")
-                    and _find_existing_ancestor(Path(address)).stat().st_dev == directory.stat().st_dev
-                ):
+            for address in filter(_is_local_directory, other.repositories.values()):
+                repository_device = _find_existing_ancestor(Path(address)).stat().st_dev
+                if repository_device == directory.stat().st_dev:
                     yield make_warning(
-                        f"The repository {address} is on the same disk as {daemon.data}: both can be lost at once",
-                        "Put the repository on another machine, or into a bucket: docs/guide/repositories.md",
+                        f"The repository {address} is on the same disk as {daemon.data}, so a disk failure would "
+                        "destroy both",
+                        "Move the repository to another machine or to a bucket. See docs/guide/repositories.md",
                     )
+
+
+def _is_local_directory(repository_address: str) -> bool:
+    return repository_address.startswith("/")
 
 
 def _check_file_system(data_directory: Path, file_system_type: str) -> Iterator[Problem]:
     if file_system_type in _VOLATILE_FILE_SYSTEMS:
         yield make_error(
-            f"{data_directory} is in memory ({file_system_type}), and is lost at a restart",
+            f"{data_directory} is in memory ({file_system_type}), and will be lost on reboot",
             "Set `data` to a directory on a disk.",
         )
     elif file_system_type in _NETWORK_FILE_SYSTEMS:
         yield make_warning(
             f"{data_directory} is on a network file system ({file_system_type})",
-            "Use a local disk. Otherwise all nodes can fail with one server, and each write waits for the network.",
+            "Use a local disk. A file server can be a single point of failure, and adds latency to every write.",
         )
     elif file_system_type == "overlay":
         yield make_error(
-            f"{data_directory} is in the container itself, and is lost with it", "Mount a volume at this path."
+            f"{data_directory} is in the container's own file system, and will be lost when the container is removed",
+            "Mount a volume at this path.",
         )
 
 
@@ -276,18 +297,18 @@ def _check_free_space(daemon: HostedDaemon, directory: Path) -> Iterator[Problem
     free = read_free_bytes(directory)
     reserve = daemon.disk_reserve if daemon.disk_reserve is not None else compute_default_reserve_bytes(directory)
     if free < 2 * reserve:
-        yield (make_error if free < reserve else make_warning)(
-            f"The disk of {daemon.data} has {format_size(free)} free, and the node reserves {format_size(reserve)}",
-            "Free some space, or use a larger disk: docs/runbooks/disk-full.md",
+        make_problem = make_error if free < reserve else make_warning
+        yield make_problem(
+            f"The disk for {daemon.data} has {format_size(free)} free, and the node reserves {format_size(reserve)}",
+            "Free up space or use a larger disk. See docs/runbooks/disk-full.md",
         )
 
 
 def _check_fsync_latency(data_directory: Path, latency_s: float) -> Iterator[Problem]:
     if latency_s > _SLOW_FSYNC_S:
         yield make_warning(
-            f"An fsync on the disk of {data_directory} takes {format_duration(latency_s)}, "
-            "and each write waits for one",
-            "Use an SSD that no other program loads.",
+            f"An fsync in {data_directory} takes {format_duration(latency_s)}, which delays every write",
+            "Use a dedicated SSD.",
         )
 
 
@@ -297,22 +318,25 @@ def _find_existing_ancestor(path: Path) -> Path:
 
 
 def find_file_system_type(path: Path, mounts: str | None = None) -> str:
-    """Return the type of the file system of a path, such as `ext4`. `mounts` is the text of /proc/self/mountinfo."""
-    lines = (mounts if mounts is not None else Path("/proc/self/mountinfo").read_text()).splitlines()
-    innermost_mount = ("", "")
-    for line in lines:
-        before, _, after = line.partition(" - ")
-        mount_point = before.split()[4].replace("\\040", " ")
-        # A later mount hides an earlier one at the same place.
-        if path.is_relative_to(mount_point) and len(mount_point) >= len(innermost_mount[0]):
-            innermost_mount = mount_point, after.split()[0]
-    return innermost_mount[1]
+    """Return the file system type of a path, such as `ext4`. `mounts` defaults to the text of /proc/self/mountinfo."""
+    if mounts is None:
+        mounts = Path("/proc/self/mountinfo").read_text()
+    innermost_mount_point = ""
+    file_system_type = ""
+    for line in mounts.splitlines():
+        mount_fields, _, file_system_fields = line.partition(" - ")
+        mount_point = mount_fields.split()[4].replace("\\040", " ")
+        # A later mount hides an earlier one at the same mount point.
+        if path.is_relative_to(mount_point) and len(mount_point) >= len(innermost_mount_point):
+            innermost_mount_point = mount_point
+            file_system_type = file_system_fields.split()[0]
+    return file_system_type
 
 
 def measure_fsync_s(directory: Path) -> float:
     """Return the median time of a small write with fsync in a directory, in seconds; 0 if it is not writable.
 
-    The file has no name, so nothing is left behind.
+    The test file is anonymous, so nothing is left behind.
     """
     durations_s: list[float] = []
     try:
@@ -332,67 +356,88 @@ def measure_fsync_s(directory: Path) -> float:
 
 
 def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Find certificates that other daemons or clients will refuse."""
+    """Report a daemon that is exposed without TLS, or whose certificate is unusable, misnamed or about to expire."""
     if daemon.certificates is None:
         if not is_loopback(to_client_address(daemon.listen)):
-            yield make_warning(f"Everybody who reaches {daemon.name} has all rights", "Use TLS: docs/guide/security.md")
+            yield make_warning(
+                f"Anyone who can connect to {daemon.name} has all rights", "Enable TLS. See docs/guide/security.md"
+            )
         return
+
     certificate = daemon.certificates / CERTIFICATE
     name = f"node-{daemon.node_id}" if daemon.node_id else "coordinator"
-    remedy = f"Issue it again (`quiesce certs issue {name}`), and copy all three files to {daemon.certificates}."
+    remedy = (
+        f"Reissue the certificate (`quiesce certs issue {name}`), and copy all three files to {daemon.certificates}."
+    )
     try:
-        details, expiry = read_certificate_info(certificate), read_daemon_expiry(daemon.certificates)
+        details = read_certificate_info(certificate)
+        expiry = read_daemon_expiry(daemon.certificates)
         if expiry.authority_ends_first and expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
-            remedy = "Replace the authority with `quiesce certs rotate`: docs/guide/security.md"
+            remedy = "Replace the certificate authority with `quiesce certs rotate`. See docs/guide/security.md"
+        # Signing and verifying a token proves that the certificate, key and authority match.
         verify_token(sign_token(certificate, daemon.certificates / KEY), read_file(daemon.certificates / AUTHORITY))
     except (FileUnusable, NotAuthenticated) as error:
         file = error.fields.get("file", certificate)
         yield make_error(f"The certificate of {daemon.name} cannot be used: {file}: {error.fields['detail']}", remedy)
         return
+
     if DNS_NAME not in details.dns_names:
         yield make_error(f"{certificate} is not valid for the DNS name `{DNS_NAME}`", remedy)
     node_name = re.fullmatch(r"node-(\d+)", details.name)
     if daemon.node_id and node_name and not is_same_or_successor(daemon.node_id, int(node_name[1])):
-        yield make_error(f"{certificate} belongs to {details.name}, and this is {daemon.name}", remedy)
+        yield make_error(f"{certificate} belongs to {details.name}, but this is {daemon.name}", remedy)
     if expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
-        link = f"The authority of {certificate}" if expiry.authority_ends_first else certificate
-        yield make_warning(f"{link} expires at {format_time(expiry.chain_expires_ms)}", remedy)
+        subject = f"The authority that issued {certificate}" if expiry.authority_ends_first else certificate
+        yield make_warning(f"{subject} expires at {format_time(expiry.chain_expires_ms)}", remedy)
 
 
 def check_permissions(daemon: HostedDaemon) -> Iterator[Problem]:
-    """Find files that the daemon cannot use, or that others can read. The owner of its files shows its user."""
+    """Report a private key that is world-readable or unreadable, and directories that the daemon cannot write to.
+
+    The daemon is assumed to run as the owner of its data or certificate directory, or else as the current user.
+    """
     owned_paths = [path for path in (daemon.data, daemon.certificates) if path is not None and path.exists()]
     uid = owned_paths[0].stat().st_uid if owned_paths else os.geteuid()
-    if daemon.certificates is not None and (key := daemon.certificates / KEY).exists():
+
+    key = None if daemon.certificates is None else daemon.certificates / KEY
+    if key is not None and key.exists():
         if key.stat().st_mode & stat.S_IROTH:
-            yield make_error(f"All users of this machine can read {key}, which gives all rights", f"chmod 600 {key}")
+            yield make_error(f"All users of this machine can read {key}, which grants all rights", f"chmod 600 {key}")
         if not _has_permission(key, uid, stat.S_IRUSR):
             yield make_error(
                 f"User {_lookup_user_name(uid)} cannot read {key}", f"chown {_lookup_user_name(uid)} {key}"
             )
-    # As root, systemd creates the data directory at the first start, for the user of the unit.
-    writable_paths = [daemon.data] if daemon.data is not None and (daemon.data.exists() or os.geteuid()) else []
-    for path in [
-        *writable_paths,
-        *(Path(address) for address in daemon.repositories.values() if address.startswith("/")),
-    ]:
-        if not _has_permission(directory := _find_existing_ancestor(path), uid, stat.S_IWUSR):
+
+    writable_paths = []
+    # When running as root, skip a missing data directory: systemd creates it for the unit's user on the first start.
+    is_root = os.geteuid() == 0
+    if daemon.data is not None and (daemon.data.exists() or not is_root):
+        writable_paths.append(daemon.data)
+    writable_paths += [Path(address) for address in daemon.repositories.values() if _is_local_directory(address)]
+    for path in writable_paths:
+        directory = _find_existing_ancestor(path)
+        if not _has_permission(directory, uid, stat.S_IWUSR):
             yield make_error(
                 f"User {_lookup_user_name(uid)} cannot write to {directory}",
-                f"Mount the file system if it is missing, then: chown {_lookup_user_name(uid)} {directory}",
+                f"Make sure that the file system is mounted, then run: chown {_lookup_user_name(uid)} {directory}",
             )
 
 
 def _has_permission(path: Path, uid: int, owner_bit: int) -> bool:
-    """Return whether a user has a right to a path. `owner_bit` is the bit of the owner. Root may do everything."""
+    """Return whether a user has a permission on a path. `owner_bit` selects the permission, such as `stat.S_IRUSR`."""
     file_stat = path.stat()
-    if uid in (0, file_stat.st_uid):
-        return uid == 0 or bool(file_stat.st_mode & owner_bit)
+    if uid == 0:
+        return True
+    if uid == file_stat.st_uid:
+        return bool(file_stat.st_mode & owner_bit)
+
+    group_bit = owner_bit >> 3
+    others_bit = owner_bit >> 6
     with contextlib.suppress(KeyError):
         account = pwd.getpwuid(uid)
         if file_stat.st_gid in os.getgrouplist(account.pw_name, account.pw_gid):
-            return bool(file_stat.st_mode & owner_bit >> 3)
-    return bool(file_stat.st_mode & owner_bit >> 6)
+            return bool(file_stat.st_mode & group_bit)
+    return bool(file_stat.st_mode & others_bit)
 
 
 def _lookup_user_name(uid: int) -> str:
@@ -408,17 +453,17 @@ def _apply_to_each_daemon(
     return lambda daemons: chain.from_iterable(map(check, daemons))
 
 
-# Each gets all daemons of the machine.
+# Each check receives the list of all daemons on this machine.
 HOST_CHECKS = (
     DoctorCheck(
-        "host ports", _apply_to_each_daemon(check_ports), "The ports are free, or the daemon itself uses them."
+        "host ports", _apply_to_each_daemon(check_ports), "The ports are free, or in use by the daemon itself."
     ),
-    DoctorCheck("host connections", _apply_to_each_daemon(check_connections), "This machine reaches the other nodes."),
+    DoctorCheck("host connections", _apply_to_each_daemon(check_connections), "The other nodes are reachable."),
     DoctorCheck("host clock", check_clock, "The clock is synchronized."),
-    DoctorCheck("host limits", _apply_to_each_daemon(check_open_files), "The daemon may open enough files."),
-    DoctorCheck("host disks", check_disks, "The disk is local and quick, and has enough free space."),
-    DoctorCheck("host certificates", _apply_to_each_daemon(check_certificates), "Certificate, key and authority fit."),
+    DoctorCheck("host limits", _apply_to_each_daemon(check_open_files), "The open file limit is high enough."),
+    DoctorCheck("host disks", check_disks, "The disk is local and fast, and has enough free space."),
+    DoctorCheck("host certificates", _apply_to_each_daemon(check_certificates), "The certificate, key and CA match."),
     DoctorCheck(
-        "host permissions", _apply_to_each_daemon(check_permissions), "The daemon can use its files, and others cannot."
+        "host permissions", _apply_to_each_daemon(check_permissions), "File ownership and permissions are correct."
     ),
 )

@@ -1,4 +1,4 @@
-"""quiesce status: the conditions of a cluster and its backups, in a few lines."""
+"""The `quiesce status` command: a short health summary of a cluster and its backups."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.report import fetch_health
 from quiesce_coordinator.health.state import HealthState
 
-# The JSON form has more.
+# Text output shows only the latest periods of a recovery window. JSON output is not limited by this.
 _MAX_PERIODS = 7
 
 
@@ -38,32 +38,37 @@ _MAX_PERIODS = 7
     is_eager=True,
     callback=skip_address_resolution,
     metavar="ADDRESS",
-    help="Read the recovery window from this repository, without a cluster.",
+    help="Show the recovery window of this repository, without contacting a cluster.",
 )
 @key_file_option()
 @cluster_option
 @coordinator_option
 @pass_output
 def show_status(output: Output, repository: str | None, cluster: str, coordinator: str) -> int:
-    """Show whether the cluster and its backups are healthy, and otherwise what to do.
+    """Show the health of the cluster and its backups, and how to fix any problems.
 
     $ quiesce status
 
-    The doctor, the status page, the metrics and the webhook show the same conditions. The exit code is 0 without
-    errors, and 9 if there are some.
+    Exits with 9 if there are errors, and with 0 otherwise. The same problems are reported by `quiesce doctor`, the
+    status page, the metrics and the webhook.
 
-    With --repository, the command shows only which times can be restored, and which objects are missing. It then exits
-    with 9 if objects or the latest writes are missing, but cannot tell whether backups still run. It reads no data, so
-    it knows only of corruption that `quiesce repository check` or the coordinator has found.
+    With --repository, the command shows which time ranges can be restored, and exits with 9 if the repository is
+    missing objects or recent writes. This mode does not check whether backups are still running, and only reports
+    corruption that was found earlier. To verify the backup data, use `quiesce repository check`.
     """
     if repository is not None:
         return _show_recovery_window(output, repository)
     refuse_unused_key_file()
     report, _ = asyncio.run(read_health(cluster, coordinator))
     conditions = list(map(Condition.from_message, report.conditions))
-    lines = [_format_overview(report)] if report.cluster_id else []
-    lines += [_format_standby(report)] if report.replication.role == CLUSTER_ROLE_STANDBY else []
-    lines += _format_archive(report.archive) if report.HasField("archive") else []
+
+    lines = []
+    if report.cluster_id:
+        lines.append(_format_overview(report))
+    if report.replication.role == CLUSTER_ROLE_STANDBY:
+        lines.append(_format_standby(report))
+    if report.HasField("archive"):
+        lines += _format_archive(report.archive)
     lines += map(_format_reported_standby, report.standbys)
     for condition in conditions:
         lines.append(f"{condition.severity:<8} {escape_to_single_line(condition.summary)}")
@@ -75,12 +80,13 @@ def show_status(output: Output, repository: str | None, cluster: str, coordinato
     if not conditions:
         lines.append("Healthy.")
     output.print_result(report, "\n".join(lines))
+
     has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
     return ExitCode.ATTENTION if has_errors else ExitCode.SUCCESS
 
 
 def _show_recovery_window(output: Output, repository: str) -> int:
-    # Imported here, because the status of a cluster should not wait for the storage libraries to load.
+    # Imported here, so that a plain `quiesce status` does not wait for the storage libraries to load.
     from quiesce_cli.terminal.window_report import describe_window
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.archive.window import compute_window
@@ -94,7 +100,7 @@ def _show_recovery_window(output: Output, repository: str) -> int:
 
 
 async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:
-    """Return the result of `fetch_health`, with the credentials of the running command."""
+    """Call `fetch_health` with the credentials of the running command."""
     async with AsyncClient(cluster, name="quiesce status", follow_primary=False, **find_credentials(cluster)) as client:
         return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
 
@@ -103,7 +109,7 @@ def _format_standby(report: HealthReport) -> str:
     source = report.replication.source
     cursor = report.replication.cursor
     return (
-        f"Standby of cluster {source.cluster_id} in repository {source.repository}: it has the state of "
+        f"Standby of cluster {source.cluster_id} in repository {source.repository}: replicated up to "
         f"{format_time(cursor.time_ms)}, lag {format_duration(report.standby_lag_ms / 1000)}."
     )
 
@@ -116,7 +122,7 @@ def _format_reported_standby(standby: StandbyStatus) -> str:
 
 
 def _format_archive(archive: ArchiveStatus) -> list[str]:
-    """Return the lag, and the newest parts of the recovery window with the gaps between them."""
+    """Describe the archive's lag and recent recovery window, followed by any earlier timelines and copies."""
     lines = [f"Continuous backup of policy {archive.policy}: {_format_progress(archive)}."]
     lines += format_periods(archive.periods[-_MAX_PERIODS:], "Recovery window")
     if archive.successor_id:
@@ -133,12 +139,14 @@ def _format_archive(archive: ArchiveStatus) -> list[str]:
 def _format_progress(archive: ArchiveStatus) -> str:
     position = ChangePosition.from_message(archive.archived)
     lag = format_duration(archive.lag_ms / 1000)
-    return f"archived up to position {position}, lag {lag}" if archive.HasField("archived") else "not begun"
+    return f"archived up to position {position}, lag {lag}" if archive.HasField("archived") else "not started"
 
 
 def _format_overview(report: HealthReport) -> str:
     counts = [format_amount(report.nodes, "nodes")]
     if report.coordinators:
         counts.append(format_amount(len(report.coordinators), "coordinators"))
-    backup = f" Last scheduled backup: {format_age(clock_ms() - report.last_success_ms)}."
-    return f"Cluster {report.cluster_name}: {', '.join(counts)}.{backup if report.last_success_ms else ''}"
+    overview = f"Cluster {report.cluster_name}: {', '.join(counts)}."
+    if report.last_success_ms:
+        overview += f" Last scheduled backup: {format_age(clock_ms() - report.last_success_ms)}."
+    return overview

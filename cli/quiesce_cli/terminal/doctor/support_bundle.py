@@ -1,4 +1,7 @@
-"""quiesce support-bundle: collects in one file what a maintainer needs to help. It has no records and no secrets."""
+"""The `quiesce support-bundle` command: collects diagnostics for a bug report into one archive.
+
+The bundle must never contain records or secrets, so every part passes through `redact_secrets`.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ import subprocess
 import tarfile
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, is_dataclass
 from functools import partial
@@ -36,7 +40,7 @@ from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.health.state import await_result_or_error
 from quiesce_core.base.durable_files import write_user_file
 
-# The end of a longer log is kept, and the beginning of other texts.
+# Longer parts are truncated. Logs keep their end, and all other parts keep their beginning.
 MAX_TEXT_BYTES = 4 << 20
 MAX_BUNDLE_BYTES = 32 << 20
 _METRICS_TIMEOUT_S = 5.0
@@ -56,7 +60,7 @@ _MAX_JOBS = 100
     multiple=True,
     type=click.Path(path_type=Path, exists=True),
     metavar="PATH",
-    help="Also include the end of this log, or of all files in this directory. Can be repeated.",
+    help="Also include the tail of this log file, or of every file in this directory. Can be repeated.",
 )
 @cluster_option
 @coordinator_option
@@ -64,13 +68,15 @@ _MAX_JOBS = 100
 def write_support_bundle(
     output: Output, file: Path, files: Sequence[Path], logs: Sequence[Path], cluster: str, coordinator: str
 ) -> None:
-    """Write FILE, an archive with the state of a cluster, for those who help you.
+    """Collect cluster diagnostics for a bug report into the archive FILE.
 
     $ quiesce support-bundle shop.tar.gz
 
-    It has the result of `quiesce doctor`, the state of nodes, policies and backups, and versions. With --config, it
-    also has the configuration, metrics and recent log of a daemon on this machine. It has no records, passwords,
-    tokens or keys, but names and addresses. It takes less than two minutes, also if nodes do not answer.
+    The archive contains the output of `quiesce doctor`, version information, and the status of nodes, policies and
+    backups. With --config, it also includes the configuration, metrics and recent logs of a daemon on this machine.
+
+    The archive includes names and addresses, but no records, passwords, tokens or keys. Collection takes less than
+    two minutes, even if nodes are unreachable.
     """
     if file.exists():
         raise FileUnusable(file=file, detail="it already exists")
@@ -78,36 +84,31 @@ def write_support_bundle(
     for name, collect in _iter_part_collectors(run_all_checks(files, cluster, coordinator), logs):
         bundle.add_part(name, collect)
     bundle.write_archive(file)
+
     size = file.stat().st_size
-    output.print_result(
-        {"file": str(file), "bytes": size, "missing": bundle.missing},
-        "\n".join(
-            [
-                *(f"Missing: {name}: {reason}" for name, reason in bundle.missing.items()),
-                f"{file} has {format_size(size)}. Look through it before you send it: tar -xzf {file}",
-            ]
-        ),
-    )
+    lines = [f"Missing: {name}: {reason}" for name, reason in bundle.missing.items()]
+    lines.append(f"Wrote {file} ({format_size(size)}). Review its contents before you share it: tar -xzf {file}")
+    output.print_result({"file": str(file), "bytes": size, "missing": bundle.missing}, "\n".join(lines))
 
 
 class SupportBundle:
-    """The texts of an archive, without secrets.
+    """Collects the text files of a support bundle, redacting secrets and enforcing the size limits.
 
     Args:
-        secrets: texts that are removed wherever they stand.
+        secrets: known secret strings, which are redacted wherever they appear.
     """
 
     def __init__(self, secrets: Sequence[str] = ()) -> None:
         self.texts: dict[str, str] = {}
-        # Why a part is not there, or not complete, by its name.
+        # Maps the name of each missing or truncated part to the reason.
         self.missing: dict[str, str] = {}
         self._secrets = secrets
         self._remaining_bytes = MAX_BUNDLE_BYTES
 
     def add_part(self, name: str, collect: Callable[[], str]) -> None:
-        """Add a text. If it cannot be collected, the bundle says why."""
+        """Add the output of `collect` as the file `name`. If collection fails, record the reason in `missing`."""
         try:
-            # A secret must not be cut before it is recognized.
+            # Redact before truncating, because a partial secret would no longer be recognized.
             text = redact_secrets(collect(), self._secrets)
         except (QuiesceError, OSError, ValueError, subprocess.SubprocessError) as error:
             self.missing[name] = redact_secrets(str(error), self._secrets)
@@ -127,7 +128,9 @@ class SupportBundle:
             for name, text in texts.items():
                 content = text.encode(errors="replace")
                 entry = tarfile.TarInfo(f"quiesce-support/{name}")
-                entry.size, entry.mtime, entry.mode = len(content), int(time.time()), 0o600
+                entry.size = len(content)
+                entry.mtime = int(time.time())
+                entry.mode = 0o600
                 archive.addfile(entry, io.BytesIO(content))
         write_user_file(file, stream.getvalue(), secret=True)
 
@@ -147,28 +150,40 @@ async def _fetch_policies_and_jobs(
 
 
 def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterator[tuple[str, Callable[[], str]]]:
-    """Yield the name of each part, and the function that collects it. The most important parts come first."""
+    """Yield the file name of each part of the support bundle, with a function that returns its contents.
+
+    The most important parts come first, because later parts are truncated once the bundle reaches its size limit.
+    """
     yield "doctor.txt", lambda: format_findings(report.findings)
     yield "versions.json", _collect_versions
     for member, status in report.state.nodes:
         yield f"nodes/{member.node_id}.json", partial(_format_response, status)
     if report.state.cluster_error is not None:
         yield "nodes", lambda: _format_response(report.state.cluster_error)
+
     policies, jobs = asyncio.run(_fetch_policies_and_jobs(report.coordinator))
     yield "policies.json", lambda: _format_response(policies)
     yield "backups.json", lambda: _format_response(jobs)
+
     yield "host.txt", _collect_host_info
     for daemon in report.daemons:
         name = daemon.name.removeprefix("the ").replace(" ", "-")
         yield f"configuration/{name}.json", partial(_format_json, daemon.settings)
         if daemon.metrics:
             yield f"metrics/{name}.txt", partial(_fetch_metrics, daemon.metrics)
+
     if report.daemons and shutil.which("journalctl"):
         for unit in _SYSTEMD_UNITS:
             yield f"logs/{unit}.txt", partial(_read_systemd_journal, unit)
+    name_counts = Counter[str]()
     for log in logs:
-        for log_file in sorted(filter(Path.is_file, log.iterdir())) if log.is_dir() else [log]:
-            yield f"logs/{log_file.name}", partial(_read_log_tail, log_file)
+        log_files = sorted(filter(Path.is_file, log.iterdir())) if log.is_dir() else [log]
+        for log_file in log_files:
+            # The logs of several daemons often have the same name, in different directories.
+            name_counts[log_file.name] += 1
+            count = name_counts[log_file.name]
+            folder = "logs" if count == 1 else f"logs-{count}"
+            yield f"{folder}/{log_file.name}", partial(_read_log_tail, log_file)
 
 
 def _format_response(response: object) -> str:
@@ -189,7 +204,7 @@ def _collect_versions() -> str:
 
 
 def _collect_host_info() -> str:
-    """Return facts about this machine."""
+    """Describe this machine's operating system, CPUs, load, memory and mounts."""
     parts = [f"{platform.platform()}, {os.cpu_count()} processors"]
     for name in _HOST_FILES:
         path = Path(name)
@@ -203,7 +218,7 @@ def _fetch_metrics(address: str) -> str:
 
 
 def _read_systemd_journal(unit: str) -> str:
-    """Return the log of a systemd unit since the day before yesterday."""
+    """Return the last two days of a systemd unit's log, up to 20,000 lines."""
     command = ["journalctl", "--unit", unit, "--since", "-2d", "--lines", "20000", "--no-pager", "--output", "cat"]
     process = subprocess.run(
         command, capture_output=True, text=True, errors="replace", timeout=_JOURNAL_TIMEOUT_S, check=True
@@ -215,7 +230,7 @@ def _read_log_tail(log: Path) -> str:
     with log.open("rb") as stream:
         if (size := log.stat().st_size) > MAX_TEXT_BYTES:
             stream.seek(size - MAX_TEXT_BYTES)
-            # The rest of a line may be the rest of a secret.
+            # Skip the partial first line, because it may start in the middle of a secret.
             stream.readline()
         return stream.read(MAX_TEXT_BYTES).decode(errors="replace")
 
@@ -223,28 +238,31 @@ def _read_log_tail(log: Path) -> str:
 # --- secrets
 
 _REDACTED = "[removed]"
-# The address of a webhook permits everyone to send messages there.
+_MIN_SECRET_LENGTH = 6
+# A webhook URL is a secret too, because anyone who knows it can post messages.
 _SENSITIVE_KEYWORDS = (
     r"password|passwd|passphrase|secret|token|authorization|credential|signature|webhook"
     r"|(?:access|private|account|storage|sas|master|encryption)_?key"
 )
 _SECRET_PATTERNS = (
     (re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL), _REDACTED),
-    # User and password in an address.
+    # User name and password in a URL.
     (re.compile(r"(\w://)[^/\s\"'@]+@"), rf"\1{_REDACTED}@"),
-    # The path of a webhook is its secret, and a signed address has one after it.
+    # The path and query of a URL. Webhooks carry their secret in the path, and signed URLs in the query.
     (re.compile(r"(https?://[^/?\s\"']+)[/?][^\s\"']+"), rf"\1/{_REDACTED}"),
     (re.compile(r"(?i)\b(bearer\s+)[\w.~+/=-]+"), rf"\1{_REDACTED}"),
-    # `password=x` and `"secret_key": "x"`. Nothing before the word: a long text would take hours.
+    # `password=x` and `"secret_key": "x"`. The pattern starts at the keyword, because also matching a prefix would
+    # take hours on long input.
     (re.compile(rf"(?i)((?:{_SENSITIVE_KEYWORDS})[\w-]*[\"']?\s*[=:]\s*[\"']?)[^\s\"',;&}}]+"), rf"\1{_REDACTED}"),
     # A sentence that ends with a password, as in the output of `quiesce up`.
-    (re.compile(r"(?i)(\bpassword of [^:\n]{1,200}: )\S+"), rf"\1{_REDACTED}"),
+    (re.compile(r"(?i)(\bpassword (?:of|for) [^:\n]{1,200}: )\S+"), rf"\1{_REDACTED}"),
+    # AWS access key ids.
     (re.compile(r"\b(?:AKIA|ASIA)[A-Z0-9]{16}\b"), _REDACTED),
 )
 
 
 def collect_known_secrets() -> list[str]:
-    """Return the secrets that this process knows: tokens of contexts, and variables with such names."""
+    """Return the context tokens and the values of environment variables with sensitive names, longest first."""
     environment_secrets = [
         value for name, value in os.environ.items() if re.search(rf"(?i){_SENSITIVE_KEYWORDS}", name)
     ]
@@ -252,12 +270,13 @@ def collect_known_secrets() -> list[str]:
         tokens = [context.token for context in read_contexts().get_all().values()]
     except QuiesceError:
         tokens = []
-    # A shorter text may be part of other words.
-    return sorted({secret for secret in (*environment_secrets, *tokens) if len(secret) >= 6}, key=len, reverse=True)
+    # Shorter strings could also match parts of ordinary words.
+    secrets = {secret for secret in (*environment_secrets, *tokens) if len(secret) >= _MIN_SECRET_LENGTH}
+    return sorted(secrets, key=len, reverse=True)
 
 
 def redact_secrets(text: str, secrets: Sequence[str] = ()) -> str:
-    """Return a text without the given secrets, and without everything that looks like a secret."""
+    """Replace the given secrets, and anything else that looks like a secret, with a placeholder."""
     for secret in secrets:
         text = text.replace(secret, _REDACTED)
     for pattern, replacement in _SECRET_PATTERNS:

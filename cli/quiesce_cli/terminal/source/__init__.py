@@ -1,8 +1,9 @@
-"""How commands name and open a recovery point.
+"""Selects and opens the recovery point that a command reads.
 
-`options.pass_source` turns the options of a command into a `Source`. `routes.open_point` opens one of its databases,
-and `routes.open_route` offers the other operations on its repository.
+`options.pass_source` combines a command's options into a `Source`. `routes.open_point` opens one database of that
+source, and `routes.open_route` provides the other operations on its repository.
 
-There are two routes with the same results. A name goes through the coordinator, so that users need no keys. An address
-is opened by this process, so that it works after the loss of the cluster.
+A repository can be reached by two routes, which return the same results. If the user specifies a repository name,
+requests go through the coordinator, so the user needs no keys. If the user specifies an address, this process opens
+the repository directly, which works even after the cluster is lost.
 """

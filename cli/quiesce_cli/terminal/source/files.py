@@ -1,4 +1,4 @@
-"""Snapshot files on the command line: how a user names one, and how the command gets its passphrase."""
+"""Recognizes snapshot files among command-line arguments, and obtains their passphrases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from quiesce_core.repository import RecoveryPoint
 
 
-# It is passed as `passphrase_file: Path | None`.
+# Passed to the command as `passphrase_file: Path | None`.
 add_passphrase_option = click.option(
     "--passphrase-file",
     cls=AdvancedOption,
@@ -23,14 +23,15 @@ add_passphrase_option = click.option(
     show_envvar=True,
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="File with the passphrase of a snapshot file (default: ask on the terminal).",
+    help="Read the snapshot file's passphrase from FILE instead of prompting for it.",
 )
 
 
 def is_snapshot_file(argument: str) -> bool:
-    """Return whether the argument SNAPSHOT of a command is a path, and not an id or `latest`.
+    """Return whether a SNAPSHOT argument is a file path rather than a snapshot id or `latest`.
 
-    Ids have no dot and no slash. Another word is a path if that file exists. But no file can hide a real snapshot.
+    `latest` and generated ids are never paths, so a local file cannot shadow a real snapshot. Any other argument is a
+    path if the file exists, or if it is not a valid id (ids contain no dots or slashes).
     """
     from quiesce_core.snapshot.manifest import LATEST, is_generated_snapshot_id, is_snapshot_id
 
@@ -40,14 +41,14 @@ def is_snapshot_file(argument: str) -> bool:
 
 
 def open_user_file(path: Path, passphrase_file: Path | None, *, check_packs: bool = True) -> RecoveryPoint:
-    """Open a snapshot file that a user has named. `open_snapshot_file` describes `check_packs` and the errors."""
+    """Open a snapshot file, prompting for its passphrase if needed. See `open_snapshot_file` for details and errors."""
     from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 
     return open_snapshot_file(path, find_passphrase(path, passphrase_file), check_packs=check_packs)
 
 
 def find_passphrase(path: Path, passphrase_file: Path | None) -> str:
-    """Return the passphrase for an existing snapshot file, from its option or the terminal. Empty: there is none."""
+    """Read or prompt for the passphrase of an existing snapshot file. Return an empty string if there is none."""
     from quiesce_core.repository.snapshots.snapshot_file import is_snapshot_file_encrypted
 
     if passphrase_file is not None:
@@ -56,22 +57,23 @@ def find_passphrase(path: Path, passphrase_file: Path | None) -> str:
 
 
 def choose_passphrase(passphrase_file: Path | None, *, plain: bool, source_encrypted: bool) -> str:
-    """Return the passphrase for a new snapshot file. Empty: the file will be plain.
+    """Read or prompt for the passphrase of a new snapshot file. An empty string leaves the file unencrypted.
 
     Raises:
-        PassphraseRequired: the repository is encrypted, there is no terminal, and the user has chosen nothing.
+        PassphraseRequired: the repository is encrypted, but the user provided neither a passphrase nor `--plain`.
     """
     from quiesce import reasons
 
     if passphrase_file is not None:
         if plain:
-            raise click.UsageError("--plain excludes --passphrase-file and QUIESCE_PASSPHRASE_FILE.")
+            raise click.UsageError("--plain cannot be combined with --passphrase-file or QUIESCE_PASSPHRASE_FILE.")
         return _read_passphrase(passphrase_file)
     if plain or not source_encrypted:
         return ""
     if not can_prompt_password():
         raise reasons.passphrase_required()
-    if not (passphrase := Output.prompt_password("New passphrase for the file", confirm=True).strip()):
+    passphrase = Output.prompt_password("New passphrase for the file", confirm=True).strip()
+    if not passphrase:
         raise reasons.passphrase_required()
     return passphrase
 
@@ -82,11 +84,11 @@ def _read_passphrase(passphrase_file: Path) -> str:
 
     key_file = read_key_file(passphrase_file)
     if key_file.kit or len(key_file.keys) != 1:
-        raise FileUnusable(file=passphrase_file, detail="it must contain one line, with the passphrase")
+        raise FileUnusable(file=passphrase_file, detail="it must contain only the passphrase, on one line")
     return key_file.keys[0]
 
 
-# A console opens its file again for each database.
+# Cached so that the user is prompted only once, although the console reopens the file for each database.
 @functools.cache
 def _prompt_passphrase(path: Path) -> str:
-    return Output.prompt_password(f"Passphrase of {path}").strip()
+    return Output.prompt_password(f"Passphrase for {path}").strip()

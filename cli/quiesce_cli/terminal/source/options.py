@@ -1,4 +1,4 @@
-"""The options that name a repository and a recovery point."""
+"""The command-line options that select a repository and a recovery point."""
 
 from __future__ import annotations
 
@@ -29,25 +29,32 @@ _SOURCE_OPTIONS = ("repository", "coordinator", "source_cluster", "passphrase_fi
 
 
 def pass_source(function: Command) -> Command:
-    """Pass those of `_SOURCE_OPTIONS` that a command has together, as `source: Source`."""
+    """Combine a command's `_SOURCE_OPTIONS` into a single argument, `source: Source`."""
 
     @functools.wraps(function)
     def join_options(*args: Any, **options: Any) -> Any:
-        values = {name: value for name in _SOURCE_OPTIONS if (value := options.pop(name, None))}
+        values = {}
+        for name in _SOURCE_OPTIONS:
+            if value := options.pop(name, None):
+                values[name] = value
         return function(*args, source=Source(**values), **options)
 
     return join_options
 
 
 def add_source_options(function: Command) -> Command:
-    """Add `--repository`, `--key-file` and `--coordinator` to a command with both routes, and apply `pass_source`."""
+    """Add `--repository`, `--key-file` and `--coordinator` to a command, which receives a `source: Source` argument.
+
+    This is for commands that can access a repository either through the coordinator or directly. `--key-file` is
+    rejected unless the access is direct, because the coordinator uses its own keys.
+    """
     repository_option = click.option(
         "--repository",
         type=NAMED_REPOSITORY,
         is_eager=True,
         callback=skip_coordinator_for_address,
         metavar="NAME|ADDRESS",
-        help="Another repository of the coordinator, or the address of one to access directly.",
+        help="Repository to use: a name from the coordinator's configuration, a directory, or a bucket URL.",
     )
 
     @coordinator_option
@@ -56,7 +63,7 @@ def add_source_options(function: Command) -> Command:
     @pass_source
     @functools.wraps(function)
     def check_key_file(*args: Any, source: Source, **options: Any) -> Any:
-        # A group leaves the check to its subcommand, which gets the repository.
+        # A command group leaves this check to its subcommand, which receives the repository option.
         if not source.is_direct and not click.get_current_context().invoked_subcommand:
             refuse_unused_key_file()
         return function(*args, source=source, **options)
@@ -65,7 +72,7 @@ def add_source_options(function: Command) -> Command:
 
 
 def skip_coordinator_for_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Be the callback of an eager parameter for a repository. With an address, the command needs no coordinator."""
+    """Skip the coordinator lookup if the repository is an address. Used as the callback of an eager parameter."""
     return skip_address_resolution(ctx, param, value) if value and Source(value).is_direct else value
 
 
@@ -86,14 +93,14 @@ def _parse_at_option(text: str) -> RecoveryTarget:
 
 
 def has_relative_time() -> bool:
-    """Return whether the running command has a time like `--at "10 minutes ago"`, which moves with the clock."""
+    """Return whether the running command was given a relative time, such as `--at "10 minutes ago"`."""
     return bool(click.get_current_context().meta.get(_IS_TIME_RELATIVE))
 
 
 def add_point_options(function: Command) -> Command:
     """Add the options that select a recovery point, for a command with `pass_source`.
 
-    `--at` and `--before` are passed together as `targets: list[RecoveryTarget]`. Statements come first.
+    The command receives the `--before` values, followed by the `--at` values, as `targets: list[RecoveryTarget]`.
     """
 
     @click.option(
@@ -101,14 +108,15 @@ def add_point_options(function: Command) -> Command:
         multiple=True,
         type=_build_type("time", _parse_at_option),
         metavar="TIME",
-        help='Time, "10 minutes ago", position or `end`.',
+        help='Point in time to use: a timestamp, a relative time such as "10 minutes ago", a log position, or `end` '
+        "for the latest archived change.",
     )
     @click.option(
         "--before",
         multiple=True,
         type=_build_type("statement", parse_statement_target),
         metavar="STATEMENT",
-        help="State before the statement with this id.",
+        help="Use the data as it was just before the statement with this id.",
     )
     @add_source_cluster_option
     @add_passphrase_option

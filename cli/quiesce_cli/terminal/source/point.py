@@ -1,4 +1,4 @@
-"""A recovery point as the user names it, and after a command has opened it."""
+"""A recovery point as specified by the user (`Source`), and as opened by a command (`OpenedPoint`)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 class Source:
     """A recovery point, and where to look for it."""
 
-    # An address, the name of a repository of the coordinator, or empty for its default.
+    # An address, the name of a repository configured on the coordinator, or empty for the coordinator's default.
     repository: str = ""
     coordinator: str = ""
     source_cluster: str = ""
@@ -33,7 +33,7 @@ class Source:
     passphrase_file: Path | None = None
     # An id, `latest`, or the path of a snapshot file.
     snapshot: str = "latest"
-    # The archived changes up to this target are laid over the snapshot.
+    # If set, archived changes up to this target are applied on top of the snapshot.
     target: RecoveryTarget | None = None
 
     @property
@@ -43,40 +43,43 @@ class Source:
 
     @property
     def file(self) -> Path | None:
-        """The snapshot file. None: the snapshot is in a repository."""
+        """The path of the snapshot file, or None if the snapshot is in a repository."""
         return Path(self.snapshot) if is_snapshot_file(self.snapshot) else None
 
     def select(self, snapshot: str | None, *targets: RecoveryTarget) -> Source:
-        """Return the source for SNAPSHOT, `--at` and `--before`. A target alone goes with `latest`."""
+        """Return a copy that selects SNAPSHOT, `--at` or `--before`. With a target, SNAPSHOT defaults to `latest`."""
         if len(targets) > 1:
-            raise click.UsageError("Give --at or --before only once.")
+            raise click.UsageError("Specify --at or --before only once.")
         if snapshot is None and not targets:
-            raise click.UsageError("Missing argument 'SNAPSHOT'. Give its id, `latest`, --at or --before.")
-        selected = replace(self, snapshot="latest" if snapshot is None else snapshot, target=next(iter(targets), None))
+            raise click.UsageError("Missing argument 'SNAPSHOT'. Specify a snapshot id, `latest`, --at or --before.")
+        target = targets[0] if targets else None
+        selected = replace(self, snapshot="latest" if snapshot is None else snapshot, target=target)
         if targets and selected.file:
-            raise click.UsageError("--at and --before need a repository. A snapshot file has no changes.")
+            raise click.UsageError(
+                "--at and --before require a repository, because a snapshot file contains no archived changes."
+            )
         return selected
 
     def select_optional(self, snapshot: str | None, *targets: RecoveryTarget) -> Source | None:
-        """Like `select`, for a command that reads the running cluster by default. None stands for that cluster."""
+        """Like `select`, but return None if no backup is specified, meaning that the command reads the live cluster."""
         if snapshot is not None or targets:
             return self.select(snapshot, *targets)
         if self.repository or self.source_cluster:
-            raise click.UsageError("--repository and --source-cluster need --snapshot, --at or --before.")
+            raise click.UsageError("--repository and --source-cluster require --snapshot, --at or --before.")
         return None
 
 
 @dataclass(frozen=True, slots=True)
 class OpenedPoint:
-    """One database of a recovery point, and what the user may know about that point."""
+    """One open database of a recovery point, with the metadata that the user is allowed to see."""
 
     source: Source
     database: PointDatabase
-    # With a target, it has the log position and the databases after the archived changes.
+    # If the source has a target, this reflects the log position and databases after applying the archived changes.
     snapshot: ReadableSnapshot
     # Whether the repository or the file is encrypted.
     is_encrypted: bool
-    # What the target means. None: there is none.
+    # The exact position that the target resolved to, or None if the source has no target.
     point: ResolvedTarget | None
 
     @property
@@ -86,9 +89,9 @@ class OpenedPoint:
 
     @property
     def exact_source(self) -> Source:
-        """The source that opens the same state again, although `latest` and `end` may mean a later one by now."""
-        target = self.point and RecoveryTarget(position=self.point.position)
-        # The snapshot of a target may be of an ancestor of the cluster that the user has named.
+        """A source that reopens exactly this state, even if `latest` or `end` now refers to a later one."""
+        target = RecoveryTarget(position=self.point.position) if self.point else None
+        # Clear `source_cluster`, because the base snapshot may belong to an ancestor of the specified cluster.
         return replace(self.source, snapshot=self.name, target=target, source_cluster="")
 
     def __str__(self) -> str:
@@ -97,14 +100,14 @@ class OpenedPoint:
         return f"snapshot {self.name} of {format_time(self.snapshot.log_position.time_ms)}"
 
     def identify(self) -> dict[str, Any]:
-        """Return what identifies the state, for programs. A Parquet export stores it: see docs/formats/parquet.md."""
+        """Return JSON fields that identify this state. Parquet exports store them: see docs/formats/parquet.md."""
         taken = format_rfc3339(self.snapshot.log_position.time_ms)
         identity = {"snapshot": self.name, "taken": taken, "cluster_id": self.snapshot.cluster_id}
         return identity | ({"point": to_json_form(self.point)} if self.point else {})
 
 
 def print_point(output: Output, point: ResolvedTarget | None) -> None:
-    """Say what a target means, with its warnings. None prints nothing."""
+    """Print the recovery point that a target resolved to, and its warnings. Do nothing if `point` is None."""
     if point is not None:
         lines = [f"Recovery point: {format_point(point)}, from snapshot {point.snapshot_id}."]
         lines += (f"Warning: {warning}." for warning in point.warnings)

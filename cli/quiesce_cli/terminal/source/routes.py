@@ -1,6 +1,7 @@
-"""The two routes to a repository: through the coordinator, and direct. They have the same methods and results.
+"""The two ways for a command to access a repository: through the coordinator, or directly.
 
-The direct route calls the functions that the coordinator's services call.
+`CoordinatorRoute` and `DirectRoute` offer the same operations. They return the same results, because the direct route
+calls the same functions as the coordinator's services.
 """
 
 from __future__ import annotations
@@ -44,12 +45,15 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 @contextmanager
 def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
-    """Open a database of a recovery point: in a snapshot file, in a repository, or through the coordinator.
+    """Open one database of a recovery point for reading.
+
+    Depending on `source`, the data is read from a snapshot file, directly from a repository, or through the
+    coordinator.
 
     Raises:
         UnknownSnapshot, SeveralClusters, UnknownDatabase: there is no such snapshot or database.
-        NotAllowed, RepositoryUnusable, DamagedObject: it cannot be read.
-        The errors of `open_snapshot_file` and `resolve_target`.
+        NotAllowed, RepositoryUnusable, DamagedObject: the recovery point cannot be read.
+        Any error from `open_snapshot_file` or `resolve_target`.
     """
 
     def open_locally(point: RecoveryPoint, resolved: ResolvedTarget | None) -> OpenedPoint:
@@ -75,7 +79,7 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
 
 
 def open_route(source: Source) -> DirectRoute | CoordinatorRoute:
-    """Return the route to the repository of a source."""
+    """Return the direct route if the source has a repository address, and the coordinator route otherwise."""
     return DirectRoute(source) if source.is_direct else CoordinatorRoute(source)
 
 
@@ -88,14 +92,14 @@ class DirectRoute:
 
     @contextmanager
     def open_pinned(self, database: str = "") -> Iterator[tuple[RecoveryPoint, ResolvedTarget | None]]:
-        """Open the source's recovery point. Its snapshot is pinned meanwhile, if the repository is writable."""
+        """Open the source's recovery point. If the repository is writable, pin the snapshot while it is open."""
         manifest, resolved = self.find_point(database)
-        until = resolved and ChangePosition.from_message(resolved.position)
+        until = ChangePosition.from_message(resolved.position) if resolved else None
         with pin_base_snapshot(self.repository, manifest, "its records are being read") as open_at:
             yield open_at(until=until), resolved
 
     def find_point(self, database: str = "") -> tuple[Manifest, ResolvedTarget | None]:
-        """Return the source's snapshot, and what its target means. With `database`, only its statements count."""
+        """Return the base snapshot and the resolved target. If `database` is set, consider only its statements."""
         source = self._source
         on_wait = pass_output(lambda output, text: output.print_message(text))
         return find_point(
@@ -103,11 +107,11 @@ class DirectRoute:
         )
 
     def resolve_id(self, snapshot_id: str) -> str:
-        """Return the id of a snapshot that may be given as `latest`."""
+        """Resolve a snapshot id or `latest` to the actual id."""
         return find_snapshot(self.repository, snapshot_id, self._source.source_cluster).snapshot_id
 
     def list_snapshots(self, on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
-        """Return all snapshots, the oldest first."""
+        """Return all snapshots, oldest first."""
         return summarise_all_snapshots(self.repository, on_damaged_drill)
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
@@ -115,8 +119,8 @@ class DirectRoute:
         return read_snapshot_details(self.repository, snapshot_id, self._source.source_cluster, with_window=with_window)
 
     def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
-        """Check every object of a snapshot. `on_progress` gets the pages that are done, and their total."""
-        # A repository without write permission can be checked as well.
+        """Check every object of a snapshot. `on_progress` receives the number of checked pages and the total."""
+        # Ignore a failure to pin, so that read-only repositories can be checked too.
         with removal.pin_while_reading(self.repository, snapshot_id, "verification", on_pin_failure=lambda _: None):
             findings = check_repository(
                 self.repository,
@@ -139,35 +143,38 @@ class DirectRoute:
         removal.pin_snapshot(self.repository, snapshot_id, reason, owner=owner, now_ms=clock_ms())
 
     def unpin(self, snapshot_id: str) -> int:
-        """Remove the pins of a snapshot, and return their number."""
+        """Remove all pins from a snapshot, and return how many there were."""
         return removal.unpin_snapshot(self.repository, snapshot_id)
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
-        """Delete the objects that were unused during the grace period."""
+        """Delete objects that have been unused for the whole grace period."""
         grace_ms = GRACE_MS if grace_ms is None else grace_ms
         return collect_garbage(self.repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run).to_message()
 
     def read_history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
-        """Return the statements or versions that the fields of a `GetHistoryRequest` select."""
+        """Return the statements or record versions that match `filters`, which are `GetHistoryRequest` fields."""
         request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
         return read_history(open_only_chain(self.repository, self._source.source_cluster), request)
 
 
 class CoordinatorRoute:
-    """A repository of the coordinator, which has the keys and checks the rights of the user."""
+    """A repository accessed through the coordinator, which holds the keys and checks the user's rights."""
 
     def __init__(self, source: Source) -> None:
         self._name = source.repository
         self._source_cluster = source.source_cluster
-        # Each call has its own timeout: a user waits for a list, but a change must not end with an unknown outcome.
+        # Each call chooses its own timeout. Listings should fail fast because a user is waiting, whereas a
+        # modification must not time out with an unknown outcome.
         self._connect = partial(connect_coordinator, source.coordinator)
 
     def resolve_id(self, snapshot_id: str) -> str:
-        """Return the id of a snapshot that may be given as `latest`, for requests without a field for a cluster."""
-        return self.get(snapshot_id).summary.id if snapshot_id == LATEST or self._source_cluster else snapshot_id
+        """Resolve a snapshot id or `latest` to the actual id, for requests that cannot specify a source cluster."""
+        if snapshot_id == LATEST or self._source_cluster:
+            return self.get(snapshot_id).summary.id
+        return snapshot_id
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
-        """Return all snapshots, also those that have disappeared. The coordinator logs damaged records of drills."""
+        """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""
         return to_protos(self._connect(TIMEOUT_S).snapshots.list(self._name))
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
@@ -178,19 +185,18 @@ class CoordinatorRoute:
         ).proto
 
     def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
-        """Let the coordinator check every object of a snapshot."""
+        """Ask the coordinator to check every object of a snapshot."""
         waits = pass_output(RepositoryWaitPrinter)()
 
         def show_step(step: models.VerifyProgress) -> None:
             waits.show(step.proto.repository_wait)
             on_progress(step.pages_done, step.pages_total)
 
-        return (
-            self._connect(TIMEOUT_S).snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
-        )
+        snapshots = self._connect(TIMEOUT_S).snapshots
+        return snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:
-        """Delete a snapshot, or end the warnings about one that has disappeared."""
+        """Delete a snapshot. If it is already missing from the repository, clear the warnings about it."""
         self._connect().snapshots.delete(snapshot_id, repository=self._name, force=force)
 
     def pin(self, snapshot_id: str, reason: str, owner: str) -> None:
@@ -198,21 +204,22 @@ class CoordinatorRoute:
         self._connect().snapshots.pin(snapshot_id, reason, by=owner, repository=self._name)
 
     def unpin(self, snapshot_id: str) -> int:
-        """Remove the pins of a snapshot, and return their number."""
+        """Remove all pins from a snapshot, and return how many there were."""
         return self._connect().snapshots.unpin(snapshot_id, repository=self._name)
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
-        """Delete the objects that were unused during the grace period."""
+        """Delete objects that have been unused for the whole grace period."""
         grace_s = None if grace_ms is None else grace_ms / 1000
         return self._connect().retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
 
     def read_history(
         self, *, since_ms: int | None = None, until_ms: int | None = None, **filters: Any
     ) -> GetHistoryResponse:
-        """Return statements or versions, after the archive has received all confirmed writes."""
+        """Return statements or record versions, after waiting for all acknowledged writes to be archived."""
         if self._source_cluster:
             raise click.UsageError(
-                "--source-cluster needs --repository with an address. A coordinator shows its own cluster."
+                "--source-cluster requires --repository with an address, because a coordinator only shows the history "
+                "of its own cluster."
             )
         filters |= {"since": to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
         return self._connect().snapshot_records.get_history(repository=self._name, **filters).proto

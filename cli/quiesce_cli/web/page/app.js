@@ -1,4 +1,4 @@
-// The frame of the page: log-in, navigation, and the data that several views need.
+// The entry point of the status page: login, navigation, and polling of the data that several views share.
 
 import { html, render, useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
 import {
@@ -24,7 +24,7 @@ const VIEWS = {
   query: { title: "Query", view: QueryView },
 };
 
-/** The view and its arguments, from the address after `#/`. */
+/** Return the view name and its arguments, from the part of the URL after `#/`. */
 function useRoute() {
   const parseRoute = () => {
     try {
@@ -34,7 +34,7 @@ function useRoute() {
     }
   };
   const [route, setRoute] = useState(parseRoute);
-  // `useEffect` would run after the first paint, and miss a navigation before it.
+  // `useEffect` would run after the first paint, and miss any navigation before then.
   useLayoutEffect(() => {
     const updateRoute = () => setRoute(parseRoute());
     addEventListener("hashchange", updateRoute);
@@ -43,6 +43,7 @@ function useRoute() {
   return route;
 }
 
+/** Ask for a user name and password, create a session, and then call `onLogIn`. */
 function LoginForm({ onLogIn }) {
   const [error, setError] = useState("");
   const [busy, setBusy] = useState(false);
@@ -67,10 +68,10 @@ function LoginForm({ onLogIn }) {
   </form></main>`;
 }
 
-/** Everything that needs an operator, one line each. `quiesce status` shows the same. */
+/** The conditions that need an operator, one per line, as in `quiesce status`. */
 function Conditions({ health }) {
   const conditions = health.error
-    ? [{ severity: "error", summary: "The health of the cluster is not known.", detail: health.error.message }]
+    ? [{ severity: "error", summary: "The cluster health is unknown.", detail: health.error.message }]
     : health.data?.conditions ?? [];
   return conditions.length > 0 && html`<section class="conditions" aria-label="Conditions">
     ${conditions.map((condition) => html`<details key=${`${condition.kind} ${condition.subject}`}>
@@ -82,10 +83,10 @@ function Conditions({ health }) {
     </details>`)}</section>`;
 }
 
-/** Says on each view that the cluster is a standby, because its data is slightly old. */
+/** A notice on every view of a standby cluster, because its data is slightly out of date. */
 function StandbyNote({ report }) {
-  return report?.replication?.role === "standby" && html`<p>This cluster is a read-only standby. It has the state
-    of <${Time} unixMs=${report.replication.cursor.time_ms} withSeconds withoutAge />, with a lag
+  return report?.replication?.role === "standby" && html`<p>This cluster is a read-only standby. Its data is current
+    as of <${Time} unixMs=${report.replication.cursor.time_ms} withSeconds withoutAge />, with a lag
     of ${formatDuration(report.standby_lag_ms)}.</p>`;
 }
 
@@ -98,6 +99,14 @@ function ReportedStandbys({ report }) {
   });
 }
 
+/** The status icon of a navigation link, with a label for screen readers if the view needs attention. */
+function ViewStatus({ level }) {
+  if (!level) return null;
+  const label = level === "good" || level === "note" ? "" : "needs attention";
+  return html`<${StatusIcon} status=${level} /><span class="visually-hidden">${label}</span>`;
+}
+
+/** The page after login: navigation, conditions and the active view. It polls the data that the views share. */
 function Layout({ session, onLogOut }) {
   const [viewName, ...routeArguments] = useRoute();
   const activeView = Object.hasOwn(VIEWS, viewName) ? viewName : "restore";
@@ -105,18 +114,21 @@ function Layout({ session, onLogOut }) {
   const nodes = usePolling("nodes", 2);
   const backups = usePolling(`backups?zone=${encodeURIComponent(timeZone)}`, 15);
   const jobs = usePolling("jobs", activeView === "backups" ? 3 : 15);
-  // The views Restore and Snapshots must have a new snapshot as soon as the view Backups names it.
+
+  // When a job finishes, reload the backups, so that the Restore and Snapshots views show its snapshot immediately.
   const lastEndedJobId = jobs.data?.jobs.find((job) => job.ended_ms)?.id;
   useEffect(() => { if (backups.data) backups.reload(); }, [lastEndedJobId]);
   const sessionExpired = [nodes, backups].some((resource) => resource.error?.status === 401);
   useEffect(() => { if (sessionExpired) onLogOut(); }, [sessionExpired]);
-  // The name stays while no node answers.
+
+  // Keep the last known cluster name while all nodes are unreachable.
   const [clusterName, setClusterName] = useState("");
   const reportedName = health.data?.cluster_name;
   useEffect(() => { if (reportedName) setClusterName(reportedName); }, [reportedName]);
   useEffect(() => {
     document.title = [clusterName, VIEWS[activeView].title, "Quiesce"].filter(Boolean).join(" – ");
   }, [activeView, clusterName]);
+
   const resourcesByView = { restore: backups, nodes };
   const backupRunning = !jobs.error && jobs.data?.jobs.some((job) => job.state === "running");
   const urgentViews = Object.keys(resourcesByView).filter((key) => getLevel(resourcesByView[key]) === "bad");
@@ -124,6 +136,7 @@ function Layout({ session, onLogOut }) {
     await fetchJson("session", undefined, "DELETE").catch(() => null);
     onLogOut();
   }
+
   return html`
     <nav aria-label="Views">
       <p class="brand"><img src="status/icon.svg" alt="" width="22" height="22" />Quiesce</p>
@@ -132,12 +145,10 @@ function Layout({ session, onLogOut }) {
         <a href=${`#/${key}`} aria-current=${key === activeView ? "page" : null}>${title}
           ${key === "backups" && backupRunning &&
             html`<${StatusIcon} status="running" /><span class="visually-hidden">a backup is running</span>`}
-          ${getLevel(resourcesByView[key]) && html`<${StatusIcon} status=${getLevel(resourcesByView[key])} />
-            <span class="visually-hidden">${{ good: "", note: "" }[getLevel(resourcesByView[key])]
-              ?? "needs attention"}</span>`}</a></li>`)}
+          <${ViewStatus} level=${getLevel(resourcesByView[key])} /></a></li>`)}
       </ul>
       <div class="session">
-        <small>Times: ${timeZone}</small>
+        <small>Time zone: ${timeZone}</small>
         ${session.studio && html`<a href="studio/">OrientDB Studio</a>`}
         ${session.user && html`<span>${session.user}</span><button type="button" onClick=${logOut}>Log out</button>`}
       </div>

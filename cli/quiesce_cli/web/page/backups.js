@@ -1,4 +1,4 @@
-// Is a backup running, and when is the next one?
+// The Backups view: the running backup, client traffic, schedules and recent jobs.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { TimeChart } from "./chart.js";
@@ -7,14 +7,14 @@ import {
   getServerTime, usePolling,
 } from "./common.js";
 
-// The steps of `BackupReport` in backup_job.proto. A newer coordinator may have others, which are shown by name only.
+// The steps of `BackupReport` in backup_job.proto. Unknown steps from a newer coordinator are shown by name only.
 const STEP_TEXTS = {
   check: "checking the repository",
   choose: "choosing a replica",
-  leadership: "transferring the leadership to another node",
+  leadership: "transferring leadership to another node",
   acquire: "acquiring the lease on the replica",
   drain: "draining the replica",
-  propose: "fixing the log position of the snapshot",
+  propose: "determining the snapshot's log position",
   checkpoint: "waiting for the replica's checkpoint",
   snapshot: "uploading pages and verifying the replicas",
   fence: "renewing the lease",
@@ -23,23 +23,23 @@ const STEP_TEXTS = {
   release: "releasing the lease",
   return: "returning the replica to service",
 };
-// The style sheet has this many colours for nodes.
+// The number of node colours that the style sheet defines.
 const NODE_COLOURS = 5;
 // Nodes often have the same rate, and one solid line would hide the others.
 const LINE_STYLES = ["solid", "dashed", "dotted"];
-// The chart begins this long before a backup, and includes the backup until it has been over for RECENT_MS.
+// The chart starts LEAD_IN_MS before the latest backup, until that backup has been finished for RECENT_MS.
 const LEAD_IN_MS = 30_000;
 const RECENT_MS = 600_000;
 
 const formatWholeSeconds = (ms) => formatDuration(Math.max(1000, 1000 * Math.round(ms / 1000)));
 
-/** The state of a button that sends a request. `run` ignores further clicks until that request is answered. */
+/** The state of a button that sends a request. `run` ignores further clicks until the response arrives. */
 function useAction(path, onAnswer) {
   const [state, setState] = useState({});
   // Two clicks can arrive before the button is drawn as disabled.
   const isSending = useRef(false);
   async function run(event) {
-    // The second click of a double click does not count, even if the first one has been answered already.
+    // Ignore the second click of a double click, even if the first request has already completed.
     if (isSending.current || event.detail > 1) return;
     isSending.current = true;
     setState({ busy: true });
@@ -53,39 +53,40 @@ function useAction(path, onAnswer) {
 
 const Alert = ({ error }) => error && html`<p role="alert"><${Message} text=${error.message} /></p>`;
 
-/** The error of an action. It stays until the next click, so it says when it happened. */
+/** The error of a failed action. It includes the time, because it stays visible until the next click. */
 const Refusal = ({ action: { error, answeredMs } }) => error && html`<p role="alert">
   <${Message} text=${error.message} /> <small><${Time} unixMs=${answeredMs} withSeconds withoutAge /></small></p>`;
 
 function StartButton({ jobs, isRunning }) {
   const start = useAction("start-backup", jobs.reload);
-  // Between the answer and the next list of jobs, the page does not show the new backup yet.
+  // Keep the button disabled until the job list is reloaded and shows the new backup.
   const awaitsList = !start.error && jobs.fetchedMs < start.answeredMs;
   return html`<div class="next">
     <p class="start"><button type="button" class="primary" disabled=${start.busy || awaitsList || isRunning}
       onClick=${start.run}>Back up now</button>
-      <small>All databases, into the main repository. The snapshot stays until you delete it.</small></p>
+      <small>Backs up all databases to the main repository. The snapshot is kept until you delete it.</small></p>
     <${Refusal} action=${start} />
   </div>`;
 }
 
-/** The coordinator's own figures. A step that it cannot measure has no bar. */
+/** The progress that the coordinator reports. Steps that it cannot measure have no progress bar. */
 const StepProgress = ({ progress }) => progress?.unit && html`
   <p class="amount"><strong>${progress.percent} %</strong>
     <span>${progress.remaining_ms === null
-      ? "time left not known yet" : `about ${formatWholeSeconds(progress.remaining_ms)} left`}</span>
+      ? "estimating time left" : `about ${formatWholeSeconds(progress.remaining_ms)} left`}</span>
     <small>${formatNumber(progress.done)} of ${formatNumber(progress.total)} ${progress.unit}</small></p>
   <progress max="100" value=${progress.percent} aria-label="Progress of this step"></progress>`;
 
+/** The live step and progress of a running backup, with a button to cancel it. */
 function RunningBackup({ jobId, jobs }) {
-  // The coordinator has a running job in memory, whereas it reads the list of jobs from the cluster.
+  // Polling one running job is cheap because the coordinator keeps it in memory. The job list is read from the cluster.
   const { data, error, fetchedMs } = usePolling(`job/${encodeURIComponent(jobId)}`, 1);
   const cancel = useAction(`cancel-backup/${encodeURIComponent(jobId)}`, jobs.reload);
   const job = data?.job;
   useEffect(() => { if (job?.ended_ms) jobs.reload(); }, [job?.ended_ms]);
   if (!job) return html`<${Alert} error=${error} />`;
   const { node_id, drained, drain_reason } = job.backup;
-  // Until a new attempt has chosen its replica, the job still names the replica of the failed attempt.
+  // Until a new attempt has chosen its replica, `node_id` still refers to the replica of the failed attempt.
   const hasReplica = node_id > 0 && !["check", "choose"].includes(job.step);
   const isCancelling = cancel.busy || job.cancelling;
   return html`<section class="running" aria-label="Running backup">
@@ -94,15 +95,15 @@ function RunningBackup({ jobId, jobs }) {
         onClick=${cancel.run}>${isCancelling ? "Cancelling …" : "Cancel"}</button>`}</header>
     <p class="step">Step <strong>${job.step}</strong>${STEP_TEXTS[job.step] && `: ${STEP_TEXTS[job.step]}`}</p>
     ${error
-      ? html`<p role="alert">This state is from <${Time} unixMs=${fetchedMs} withSeconds />.
+      ? html`<p role="alert">Last updated <${Time} unixMs=${fetchedMs} withSeconds />.
         ${" "}<${Message} text=${error.message} /></p>`
       : html`<${StepProgress} progress=${job.progress} />`}
     ${job.progress?.repository_wait?.problem &&
       html`<p role="status">Waiting for the repository: ${job.progress.repository_wait.problem}</p>`}
-    <small>Began <${Time} unixMs=${job.started_ms} withSeconds />.
+    <small>Started <${Time} unixMs=${job.started_ms} withSeconds />.
       ${job.attempts > 1 && ` This is attempt ${job.attempts}.`}
-      ${hasReplica && ` It reads node ${node_id}`}
-      ${hasReplica && (drained ? ", and drains it meanwhile." : `, which keeps serving: ${drain_reason}.`)}</small>
+      ${hasReplica && ` Reading from node ${node_id}`}
+      ${hasReplica && (drained ? ", which is drained for the backup." : `, which keeps serving: ${drain_reason}.`)}</small>
     <${Refusal} action=${cancel} />
   </section>`;
 }
@@ -110,16 +111,18 @@ function RunningBackup({ jobId, jobs }) {
 const LineLabel = ({ label, colour, style }) =>
   html`<span class="swatch" style=${{ borderTop: `3px ${style} var(${colour})` }}></span>${label}`;
 
+/** A chart and a table of the request rate on each node. The periods of the backup `jobs` are shaded. */
 function Traffic({ jobs, nodes }) {
   const [latestJob] = jobs;
   const isRecent = latestJob && (!latestJob.ended_ms || latestJob.ended_ms > getServerTime() - RECENT_MS);
   const resource = usePolling(isRecent ? `traffic?since_ms=${latestJob.started_ms - LEAD_IN_MS}` : "traffic", 2);
-  // The chart stays while a new backup changes the path.
+  // A new backup changes the polled path. Keep showing the old data until the new response arrives.
   const shown = useRef();
   shown.current = resource.data ?? shown.current;
   const traffic = shown.current;
-  // The headline already says that the user lacks the right.
+  // The headline already reports a permission error (403).
   if (!traffic) return resource.error?.status !== 403 && html`<${Alert} error=${resource.error} />`;
+
   const endMs = traffic.times_ms.at(-1);
   const lines = traffic.nodes.map(({ node_id, rates }, index) => ({
     label: `Node ${node_id}`,
@@ -132,7 +135,7 @@ function Traffic({ jobs, nodes }) {
   const formatRate = (rate) => (rate === null || resource.error ? "–" : formatNumber(rate));
   // This table is narrow enough for a phone, so it has no TableHead, which would wrap its rows there.
   return html`<section class="traffic" aria-label="Requests per second">
-    <h2>Requests per second<small>reads and writes of clients, on each node</small></h2>
+    <h2>Requests per second<small>client reads and writes, by node</small></h2>
     <${TimeChart} label="Requests per second of each node over time" lines=${lines} timesMs=${traffic.times_ms}
       startMs=${traffic.times_ms[0]} endMs=${endMs} shadedPeriods=${backupPeriods} />
     <div><table>
@@ -142,7 +145,7 @@ function Traffic({ jobs, nodes }) {
         <td class="nowrap">${getState(node_id)}</td>
         <td class="number">${formatRate(reads)}</td><td class="number">${formatRate(writes)}</td></tr>`)}</tbody>
     </table>
-    <p class="legend"><span><span class="swatch shade"></span>time of a backup</span></p></div>
+    <p class="legend"><span><span class="swatch shade"></span>backup in progress</span></p></div>
     <${Alert} error=${resource.error} />
   </section>`;
 }
@@ -150,7 +153,7 @@ function Traffic({ jobs, nodes }) {
 const Schedules = ({ schedules, hidden }) => html`
   <h2>Schedules</h2>
   ${schedules.length === 0
-    ? html`<p>There is no schedule. To create one, see <code>quiesce policies create --help</code>.</p>`
+    ? html`<p>No backups are scheduled. To create a policy, see <code>quiesce policies create --help</code>.</p>`
     : html`<div class="scroll"><table class="wide" aria-label="Schedules">
       <${TableHead} names=${["Policy", "Schedule", "Next run", "Last success"]} />
       <tbody>${schedules.map((schedule) => html`<tr key=${schedule.name}>
@@ -177,13 +180,13 @@ const JobRow = ({ job }) => html`<tr>
 const Jobs = ({ jobs }) => jobs.length > 0 && html`
   <h2>Jobs<small>the latest backups; <code>quiesce jobs</code> lists more</small></h2>
   <div class="scroll"><table class="wide" aria-label="Jobs">
-    <${TableHead} names=${["Began", "State", ">Duration", "Replica", "Snapshot"]} />
+    <${TableHead} names=${["Started", "State", ">Duration", "Replica", "Snapshot"]} />
     <tbody>${jobs.map((job) => html`<${JobRow} key=${job.id} job=${job} />`)}</tbody></table></div>`;
 
 export function BackupsView({ jobs, nodes }) {
   const { data } = jobs;
   const runningJob = data?.jobs.find(({ state }) => state === "running");
-  // The two buttons are in different places, so that the second of two clicks cannot hit the other button.
+  // Start and Cancel are in different places, so that a double click on one cannot hit the other.
   return html`
     <${Headline} question="Is a backup running, and when is the next one?" resource=${jobs}>
       ${data?.may_start && html`<${StartButton} jobs=${jobs} isRunning=${Boolean(runningJob)} />`}

@@ -1,12 +1,12 @@
-// What differs between a snapshot and now, and which command recovers it?
+// The part of the Data view that compares a recovery point with the live database, and offers recovery commands.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { CopyableCommand, Message, StatusIcon, TableHead, fetchJson, formatNumber } from "./common.js";
 
-// A comparison reads all records of both sides, so a larger database needs a click.
+// A comparison reads all records on both sides, so larger databases are compared only on request.
 const MAX_AUTOMATIC_RECORDS = 100_000;
 
-/** Compare once. Return `{ data, error }`. */
+/** Request a comparison once, without polling. Return `{ data, error }`. */
 function useComparison(...pathParts) {
   const path = `diff/${pathParts.map(encodeURIComponent).join("/")}`;
   const [resource, setResource] = useState({});
@@ -44,6 +44,7 @@ function ChangedRecords({ source, counts }) {
     ${hidden > 0 && html`<p class="facts">${formatNumber(hidden)} more records differ.</p>`}`;
 }
 
+/** The differences between `source` and the live database: counts per class, schema changes and recovery commands. */
 function Comparison({ source }) {
   const { data, error } = useComparison(source);
   const [chosenName, setChosenName] = useState();
@@ -61,8 +62,8 @@ function Comparison({ source }) {
         ${["before", "after", "removed", "changed", "added"].map((column) =>
           html`<td class="number">${formatNumber(counts[column])}</td>`)}</tr>
         ${counts.name === chosenName && html`<tr key=${`${counts.name} records`}><td colspan="6" class="inside">
-          ${counts.command && html`<div class="remedy">Recover this class. All changes of its old records are undone.
-            Added records stay.
+          ${counts.command && html`<div class="remedy">Recover this class. This reverts all later changes to its
+            records. Records that were added since then are kept.
             <${CopyableCommand} text=${counts.command} /></div>`}
           <${ChangedRecords} source=${source} counts=${counts} /></td></tr>`}`)}
       </tbody></table></div>`}
@@ -72,10 +73,10 @@ function Comparison({ source }) {
     ${commands.map(({ title, text }) => html`<div class="remedy">${title}.<${CopyableCommand} text=${text} /></div>`)}`;
 }
 
-/** Give it a `key` that changes with `source`. `records` is the number of records in the snapshot. */
+/** The comparison section. `records` is the snapshot's record count. Pass a `key` that changes with `source`. */
 export function Changes({ source, records }) {
   const [requested, setRequested] = useState(false);
-  return html`<section class="changes" aria-label="Changes"><h2>What differs from now?</h2>
+  return html`<section class="changes" aria-label="Changes"><h2>What has changed since then?</h2>
     ${requested || records <= MAX_AUTOMATIC_RECORDS ? html`<${Comparison} source=${source} />`
       : html`<button type="button" onClick=${() => setRequested(true)}>
         Compare ${formatNumber(records)} records</button>`}</section>`;

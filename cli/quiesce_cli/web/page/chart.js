@@ -1,18 +1,18 @@
-// Lines over time, drawn by uPlot.
+// A time series chart, drawn with uPlot.
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import { formatNumber } from "./common.js";
 
 const HEIGHT = 220;
-// Pixels left of the chart for its scale, and right of it for the last time. `.steps` in page.css has the same margins.
+// The margins in pixels for the y axis and for the last time label. They must match `.steps` in page.css.
 const Y_AXIS_WIDTH = 64;
 const RIGHT_PADDING = 26;
-// The pixels of a dash and of a gap, by the CSS name of a line style.
+// The dash and gap lengths in pixels, by CSS line style.
 const DASHES = { solid: [], dashed: [8, 5], dotted: [3, 3] };
 
 const getColour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name);
 
-/** A canvas does not follow the style sheet, so the chart is drawn again when this result changes. */
+/** Return whether dark mode is active. A canvas ignores the style sheet, so it must be redrawn when this changes. */
 function useDarkScheme() {
   const [query] = useState(() => matchMedia("(prefers-color-scheme: dark)"));
   const [isDark, setDark] = useState(query.matches);
@@ -34,7 +34,7 @@ function shadePeriods(plot, periods) {
   ctx.restore();
 }
 
-/** `getProperties` returns the current properties of the TimeChart, which change while the plot exists. */
+/** Build the uPlot options. `getProperties` returns the latest TimeChart properties, which change between draws. */
 function buildOptions(getProperties, width) {
   const { lines, unit = "", withPoints = false, withLegend = false } = getProperties();
   const axis = { stroke: getColour("--soft"), grid: { stroke: getColour("--line"), width: 1 }, ticks: { show: false } };
@@ -69,9 +69,10 @@ function buildOptions(getProperties, width) {
 const buildData = ({ timesMs, lines }) => [timesMs.map((unixMs) => unixMs / 1000), ...lines.map(({ values }) => values)];
 
 /**
- * A chart from `startMs` to `endMs`. Each of the `lines` has a `label`, the name of a `colour` in the style sheet, an
- * optional `style`, and `values` for the `timesMs`, where null leaves a gap. Each of the `shadedPeriods` has a
- * `startMs` and an `endMs`.
+ * A line chart from `startMs` to `endMs`.
+ *
+ * Each item of `lines` has a `label`, a `colour` (a CSS variable name), an optional `style`, and `values` with one
+ * value per item of `timesMs`. Null leaves a gap. Each item of `shadedPeriods` has a `startMs` and an `endMs`.
  */
 export function TimeChart(properties) {
   const container = useRef();
@@ -80,6 +81,8 @@ export function TimeChart(properties) {
   latest.current = properties;
   const isDark = useDarkScheme();
   const lineLabels = properties.lines.map(({ label }) => label).join();
+
+  // Recreate the plot only when the set of lines or the colour scheme changes. Other renders just update its data.
   useLayoutEffect(() => {
     let cancelled = false;
     const resize = () => plot.current?.setSize({ width: container.current.clientWidth, height: HEIGHT });

@@ -1,4 +1,4 @@
-// What all views share: requests, times and sizes as text, and the headline.
+// Code that all views share: HTTP requests, formatting of times and sizes, and common components.
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 
@@ -12,7 +12,7 @@ export class RequestError extends Error {
 
 let clockOffsetMs = 0;
 
-/** The time of `quiesce web`. The clock of this browser may be wrong. */
+/** Return the current time on the `quiesce web` server, because the browser's clock may be wrong. */
 export const getServerTime = () => Date.now() + clockOffsetMs;
 
 /** Fetch JSON from `quiesce web`. Without a body it is a GET request. Throws RequestError. */
@@ -22,21 +22,23 @@ export async function fetchJson(path, body, method = body === undefined ? "GET" 
     const headers = body ? { "Content-Type": "application/json" } : {};
     response = await fetch(`status/${path}`, { method, headers, body: body && JSON.stringify(body) });
   } catch {
-    throw new RequestError(0, "`quiesce web` does not answer.");
+    throw new RequestError(0, "`quiesce web` is not responding.");
   }
-  // The header has whole seconds.
+  // Ignore small offsets, because the Date header has a resolution of one second.
   const offsetMs = Date.parse(response.headers.get("date")) - Date.now();
   clockOffsetMs = Math.abs(offsetMs) > 2000 ? offsetMs : 0;
   if (response.status === 204) return null;
   const content = await response.json().catch(() => ({}));
   if (response.ok) return content;
-  const message = content.message ?? `The answer has the status ${response.status}.`;
+  const message = content.message ?? `The request failed with HTTP status ${response.status}.`;
   throw new RequestError(response.status, message, content.reason);
 }
 
 /**
- * Fetch a path while the page is visible; with an interval of 0, once. Return a resource:
- * `{ data, error, fetchedMs, reload }`. After an error, `data` is the last good response. `reload` fetches it at once.
+ * Poll `path` while the page is visible. An interval of 0 disables the timer, and a null path fetches nothing.
+ *
+ * Return a resource: `{ data, error, fetchedMs, reload }`. After an error, `data` is the last successful response
+ * for the same path. `reload` fetches the path again immediately.
  */
 export function usePolling(path, intervalSeconds) {
   const [resource, setResource] = useState({ path });
@@ -46,12 +48,16 @@ export function usePolling(path, intervalSeconds) {
     let cancelled = false;
     async function load() {
       clearTimeout(timer);
-      const updateResource = await fetchJson(path).then(
-        (data) => () => ({ path, data, fetchedMs: getServerTime() }),
-        (error) => (previous) => ({ ...(previous.path === path ? previous : { path }), error }),
-      );
+      let updateResource;
+      try {
+        const data = await fetchJson(path);
+        updateResource = () => ({ path, data, fetchedMs: getServerTime() });
+      } catch (error) {
+        updateResource = (previous) => (previous.path === path ? { ...previous, error } : { path, error });
+      }
       if (cancelled) return;
       setResource(updateResource);
+      // An overlapping call may have set a timer in the meantime.
       clearTimeout(timer);
       if (intervalSeconds && !document.hidden) timer = setTimeout(load, intervalSeconds * 1000);
     }
@@ -80,7 +86,7 @@ const weekdayFormat =
   new Intl.DateTimeFormat("en-GB", { weekday: "short", day: "numeric", month: "short", timeZone: "UTC" });
 const numberFormat = new Intl.NumberFormat("en-GB");
 
-/** The first clause of an error. The rest says why, and what to do. */
+/** Return the first clause of an error message, without the cause and the remedy. */
 const summarizeError = (message) => `${message.split(/: (?![^(]*\))|\. /)[0].replace(/\.$/, "")}.`;
 export const formatNumber = (value) => numberFormat.format(value);
 export const formatMonth = (isoDate) => new Date(isoDate).toLocaleString("en-GB", { month: "short", timeZone: "UTC" });
@@ -89,10 +95,14 @@ export const formatDate = (isoDate) => weekdayFormat.format(new Date(isoDate));
 export function formatSize(bytes) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
-  for (; bytes >= 1023.5 && unit < 4; unit++) bytes /= 1024;
+  while (bytes >= 1023.5 && unit < units.length - 1) {
+    bytes /= 1024;
+    unit++;
+  }
   return `${unit ? bytes.toFixed(1) : bytes} ${units[unit]}`;
 }
 
+/** Format a duration with at most two units, such as "1.5 s" or "2 h 5 min". */
 export function formatDuration(ms) {
   if (ms < 1000) return `${Number(ms.toPrecision(3))} ms`;
   if (ms < 60_000) return `${Number((ms / 1000).toPrecision(3))} s`;
@@ -107,7 +117,8 @@ export function formatDuration(ms) {
 
 function formatAge(ms) {
   const distanceMs = Math.abs(getServerTime() - ms);
-  const text = formatDuration(Math.max(distanceMs, 1000)).split(" ").slice(0, 2).join(" ").replace(/\.\d+/, "");
+  const [amount, largestUnit] = formatDuration(Math.max(distanceMs, 1000)).split(" ");
+  const text = `${Math.trunc(Number(amount))} ${largestUnit}`;
   return ms > getServerTime() ? `in ${text}` : `${text} ago`;
 }
 
@@ -120,9 +131,12 @@ export function formatDayAndTime(unixMs, withSeconds) {
   return `${day} ${(withSeconds ? secondsFormat : minutesFormat).format(time)}`;
 }
 
-/** The label of a tick on an axis, as exact as the distance between the ticks needs it. */
-export const formatTick = (unixMs, stepMs) =>
-  (stepMs < 60_000 ? secondsFormat : stepMs < 86_400_000 ? minutesFormat : dayFormat).format(unixMs);
+/** Format the label of an axis tick, with the precision that the tick interval requires. */
+export function formatTick(unixMs, stepMs) {
+  if (stepMs < 60_000) return secondsFormat.format(unixMs);
+  if (stepMs < 86_400_000) return minutesFormat.format(unixMs);
+  return dayFormat.format(unixMs);
+}
 
 /** A point in time with its age, such as "today 02:30 (2 h ago)". */
 export function Time({ unixMs, withSeconds, withoutAge }) {
@@ -173,7 +187,7 @@ const ICON_PATHS = {
   none: "",
 };
 
-/** A small sign, so that no state depends on its colour alone. */
+/** A status icon. Shapes differ, so that no state is conveyed by colour alone. */
 export const StatusIcon = ({ status }) =>
   html`<svg class="status-icon" data-status=${status} viewBox="0 0 12 12" aria-hidden="true">
     <path d=${ICON_PATHS[status]} /></svg>`;
@@ -182,31 +196,34 @@ const ICON_BY_JOB_STATE = { running: "running", succeeded: "verified", failed: "
 export const JobState = ({ state }) =>
   html`<span class="nowrap"><${StatusIcon} status=${ICON_BY_JOB_STATE[state]} /> ${state}</span>`;
 
-/** A text from the server. What stands between backticks is shown as code. */
+/** A message from the server. Text between backticks is shown as code. */
 export const Message = ({ text }) =>
   text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 
-/** A long text, such as an error, that is shown on demand. */
+/** A long message, such as an error, that is collapsed by default. */
 export const Details = ({ text }) =>
   text && html`<details class="more"><summary>Details</summary><p><${Message} text=${text} /></p></details>`;
 
-/** A sentence from the server: texts, numbers that are points in time, and pairs that are restorable periods. */
+/** A sentence from the server. Each part is a string, a timestamp, or a pair of timestamps (a restorable period). */
 const Sentence = ({ parts }) => parts.map((part) => {
   if (Array.isArray(part)) return html`<${RestorablePeriod} endsMs=${part} />`;
   return typeof part === "number" ? html`<${Time} unixMs=${part} />` : html`<${Message} text=${part} />`;
 });
 
-/** An outage is a condition, which the page shows above the headline. */
+/** Return the headline for a failed request. Outages are not explained here, because they appear as conditions. */
 const describeError = ({ status, message }) =>
-  (status === 0 || status >= 500 ? "Unknown at the moment." : summarizeError(message));
+  (status === 0 || status >= 500 ? "Currently unknown." : summarizeError(message));
 
 export const isDatabaseAbsent = (error) => ["DATABASE_NOT_AT_POINT", "DATABASE_NOT_IN_SNAPSHOT"].includes(error?.reason);
 
-/** How urgent the answer of a resource is. A missing right, or a time before a database, is no fault of the cluster. */
-export const getLevel = ({ data, error } = {}) =>
-  (error ? (error.status === 403 || isDatabaseAbsent(error) ? "note" : "bad") : data?.answer?.level);
+/** Return the severity of a resource, which selects its status icon. */
+export function getLevel({ data, error } = {}) {
+  if (!error) return data?.answer?.level;
+  // A permission error, or a database that did not exist at the chosen time, is not a cluster problem.
+  return error.status === 403 || isDatabaseAbsent(error) ? "note" : "bad";
+}
 
-/** The question of a view, and its answer. */
+/** The header of a view: its question and the server's answer. After an error, the last answer is marked as stale. */
 export function Headline({ question, resource, children }) {
   const { data, error, fetchedMs } = resource;
   const answer = data?.answer;
@@ -217,22 +234,22 @@ export function Headline({ question, resource, children }) {
       ${error && html`<p class="first"><${StatusIcon} status=${level} />
         <span><${Message} text=${describeError(error)} /></span></p>
         <${Details} text=${error.message} />
-        ${fetchedMs && html`<p class="stale">What follows is from <${Time} unixMs=${fetchedMs} withSeconds />.</p>`}`}
+        ${fetchedMs && html`<p class="stale">Last updated <${Time} unixMs=${fetchedMs} withSeconds />.</p>`}`}
       ${answer && html`<p class=${error ? "stale" : "first"}>
         ${!error && html`<${StatusIcon} status=${level} />`}<span><${Sentence} parts=${answer.parts} /></span></p>
         ${answer.notes.length > 0 && html`<ul class="notes">
           ${answer.notes.map((note) => html`<li><${Sentence} parts=${note} /></li>`)}</ul>`}
         ${!error && html`<${Details} text=${answer.detail} />`}`}
-      ${!answer && !error && html`<p class="first wait"><span>Asking the cluster …</span></p>`}
+      ${!answer && !error && html`<p class="first wait"><span>Loading …</span></p>`}
       ${children}
     </header>`;
 }
 
-/** The head of a table. The name of a column with numbers begins with ">". */
+/** A table header. Prefix a name with ">" to mark its column as numeric. */
 export function TableHead({ names }) {
   const head = useRef();
   const titles = names.map((name) => name.replace(/^>/, ""));
-  // A phone has no space for columns, so each cell shows the title of its column there.
+  // On a phone the columns are stacked, so each cell needs its own copy of the column title.
   useLayoutEffect(() => {
     for (const cell of head.current.parentElement.querySelectorAll(":scope > tbody > tr > td:not([colspan])")) {
       cell.dataset.title = titles[cell.cellIndex];
@@ -242,17 +259,17 @@ export function TableHead({ names }) {
     html`<th class=${title === names[index] ? "" : "number"}>${title}</th>`)}</tr></thead>`;
 }
 
-/** A field for a time; an empty one gives 0. The browser's own field would use its locale, with AM and PM. */
+/** A time input that passes 0 to `onChoose` when cleared. The native input would follow the locale, with AM and PM. */
 export function TimeField({ label, unixMs, onChoose }) {
   function chooseTime({ target }) {
     const text = target.value.trim();
     const chosenMs = /^\d{4}-\d\d-\d\d[ T]\d\d:\d\d/.test(text) ? Date.parse(text.replace(" ", "T")) : 0;
-    target.setCustomValidity(!text || chosenMs > 0 ? "" : "Write a time like 2026-12-18 21:15:30.");
+    target.setCustomValidity(!text || chosenMs > 0 ? "" : "Enter a time such as 2026-12-18 21:15:30.");
     if (target.reportValidity()) onChoose(chosenMs);
   }
   function confirmWithEnter(event) {
     if (event.key !== "Enter") return;
-    // A form around the field would be submitted with the previous time.
+    // Otherwise an enclosing form would be submitted with the previous time.
     event.preventDefault();
     event.target.blur();
   }
@@ -272,7 +289,7 @@ export function CopyableCommand({ text }) {
   // A line must not break between the dashes and the name of an option.
   const parts = text.split(/(--[a-z-]+)/).map((part, index) =>
     (index % 2 ? html`<span class="nowrap">${part}</span>` : part));
-  // Browsers offer the clipboard only to pages from this machine or with HTTPS.
+  // Browsers provide the clipboard API only on localhost or over HTTPS.
   return html`<div class="command"><code>${parts}</code>
     ${navigator.clipboard &&
       html`<button type="button" onClick=${copyText}>${copied ? "Copied" : "Copy"}</button>`}</div>`;

@@ -1,4 +1,4 @@
-// What did the last backup cost my clients?
+// The Backup cost view: the steps of a backup, and its effect on client latency.
 
 import { html } from "./vendor/preact.js";
 import { TimeChart } from "./chart.js";
@@ -7,7 +7,7 @@ import { Headline, JobState, Message, TableHead, Time, formatDuration, formatNum
 // The steps in which a replica is out of service. The others take milliseconds.
 const DRAINED_STEPS = new Set(["drain", "propose", "checkpoint", "snapshot"]);
 
-/** The steps of a job with their beginnings and ends. An event is written when its step ends, or during the step. */
+/** Return the steps of a job with their start and end times. The last event of a step marks its end. */
 function buildSteps(job) {
   const steps = [];
   const extendStep = (step, end) => {
@@ -25,15 +25,15 @@ function StepTimeline({ steps, startMs, endMs }) {
       style=${{ left: toPercent(start - startMs), width: toPercent(end - start) }}><span>${step}</span></li>`)}</ol>`;
 }
 
-/** The latencies on the same axis. The numbers in the tables below say the same as text. */
+/** Client latencies on the same time axis as the steps. `LatencyTable` is the text alternative. */
 function LatencyChart({ job }) {
   const { timeline } = job.backup.clients;
   const buildLine = (label, colour, field) =>
     ({ label, colour, values: timeline.map((point) => point[field] / 1000 || null) });
   const lines = [
-    buildLine("p99 of writes, ms", "--accent", "writes_p99_us"), buildLine("p99 of reads, ms", "--warn", "reads_p99_us"),
+    buildLine("Write p99 (ms)", "--accent", "writes_p99_us"), buildLine("Read p99 (ms)", "--warn", "reads_p99_us"),
   ];
-  return html`<${TimeChart} label="Latencies of clients during the backup" unit=" ms" lines=${lines} withPoints withLegend
+  return html`<${TimeChart} label="Client latency during the backup" unit=" ms" lines=${lines} withPoints withLegend
     timesMs=${timeline.map(({ at_ms }) => at_ms)} startMs=${job.started_ms} endMs=${job.ended_ms} />`;
 }
 
@@ -43,7 +43,7 @@ function LatencyTable({ clients }) {
   const columns = ["p99_us", "p50_us"].flatMap((quantile) => [["before", quantile], ["during", quantile]]);
   return html`<div class="scroll"><table>
     <${TableHead} names=${[
-      "Calls", ">Number before", ">Number during", ">p99 before", ">p99 during", ">Median before", ">Median during",
+      "Calls", ">Count before", ">Count during", ">p99 before", ">p99 during", ">Median before", ">Median during",
     ]} />
     <tbody>${["writes", "reads"].map((kind) => html`<tr><th scope="row">${kind}</th>
       ${["before", "during"].map((period) =>
@@ -57,7 +57,7 @@ function EndedBackup({ job }) {
   const { clients, node_id, drained } = job.backup;
   const hasCalls = ["reads", "writes"].some((kind) => clients?.during?.[kind] > 0);
   return html`
-    <p class="facts"><${JobState} state=${job.state} />, began <${Time} unixMs=${job.started_ms} withSeconds />,
+    <p class="facts"><${JobState} state=${job.state} />, started <${Time} unixMs=${job.started_ms} withSeconds />,
       took ${formatDuration(job.ended_ms - job.started_ms)}.
       ${node_id > 0 && html` Node ${node_id} ${drained ? "was drained" : "kept serving"}.`}</p>
     <${StepTimeline} steps=${buildSteps(job)} startMs=${job.started_ms} endMs=${job.ended_ms} />
@@ -77,7 +77,7 @@ export function CostView({ route, jobs }) {
   const isBackupRunning = job?.state === "running" || jobs.data?.jobs.some(({ state }) => state === "running");
   return html`
     <${Headline} question="What did the last backup cost my clients?" resource=${resource} />
-    ${isBackupRunning && html`<p class="choice">The view Backups shows the backup that is running now.</p>`}
+    ${isBackupRunning && html`<p class="choice">A backup is running. See the Backups view for its progress.</p>`}
     ${job?.ended_ms > 0 && html`
       <label class="choice">Backup <select
         onChange=${(event) => { location.hash = `#/cost/${encodeURIComponent(event.target.value)}`; }}>

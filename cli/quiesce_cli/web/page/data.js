@@ -1,7 +1,10 @@
-// What is in my database? And any query, as a table, as JSON, as a graph, or explained. Now, or in the past.
+// The Data view, which lists the classes of a database, and the Query view. Both can read live data or backups.
 //
-// In addresses, a source is a live database, `shop`, a database in a snapshot, `shop@SNAPSHOT@REPOSITORY`, or one at a
-// time: `shop@at:2026-12-18T09:15:30.000Z@REPOSITORY`. Without `shop`, it is the first database that existed then.
+// A source in the URL selects the data. It is a database name with an optional suffix:
+//   shop                                          the live database
+//   shop@SNAPSHOT@REPOSITORY                      the database in a snapshot
+//   shop@at:2026-12-18T09:15:30.000Z@REPOSITORY   the database at a point in time
+// A suffix without a name selects the first database that existed at that point.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Changes } from "./changes.js";
@@ -14,17 +17,18 @@ const PREVIEW_RECORDS = 50;
 const MAX_CELL_LENGTH = 160;
 const MODES = { table: "Table", json: "JSON", graph: "Graph", explain: "Explain" };
 const HIDDEN_FIELDS = new Set(["@type", "@fieldTypes", "@version"]);
-// No object, because a field may have the name of an inherited property, such as `constructor`.
+// A Map instead of an object, because a field may be named like an inherited property, such as `constructor`.
 const COLUMN_TITLES = new Map([["@rid", "Record"], ["@class", "Class"]]);
 export const buildHash = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 const TIME_PREFIX = "@at:";
-/** Return the time in the suffix of a source, in Unix milliseconds. NaN: it has none. */
+/** Return the time in a source suffix as Unix milliseconds, or NaN if it contains no time. */
 const parseSuffixTime = (suffix) => Date.parse(/^@at:(\d{4}-[^@]*)@/.exec(suffix)?.[1]);
 const describeState = (suffix) => (suffix.startsWith(TIME_PREFIX) ? "at that time" : "in the snapshot");
 const buildSelect = ({ name }) => `SELECT FROM ${/^\w+$/.test(name) ? name : `\`${name}\``}`;
 
 function formatCell(value) {
-  const text = typeof value === "string" ? value : (value ?? null) === null ? "" : JSON.stringify(value);
+  if (value === null || value === undefined) return "";
+  const text = typeof value === "string" ? value : JSON.stringify(value);
   return text.length > MAX_CELL_LENGTH ? `${text.slice(0, MAX_CELL_LENGTH)}…` : text;
 }
 
@@ -44,16 +48,17 @@ function ResultTable({ rows, database }) {
   </table></div>`;
 }
 
-/** Run a statement, show its result, and pass its size and duration, or its error, to `onDone`. */
+/** Run a statement and show its result in `mode`. `onDone` receives the row count and duration, or the error. */
 function QueryResult({ database, statement, mode, onDone }) {
   const [rows, setRows] = useState(null);
   const isExplain = mode === "explain";
   useEffect(() => {
     let cancelled = false;
     setRows(null);
+    // The Graph component sends its own request.
     if (mode === "graph") return undefined;
-    fetchJson(`query/${encodeURIComponent(database)}`,
-      { command: isExplain ? `EXPLAIN ${statement}` : statement }).then(
+    const command = isExplain ? `EXPLAIN ${statement}` : statement;
+    fetchJson(`query/${encodeURIComponent(database)}`, { command }).then(
       (response) => {
         if (cancelled) return;
         setRows(response.result);
@@ -73,9 +78,16 @@ function QueryResult({ database, statement, mode, onDone }) {
 export const Options = ({ names, selected }) =>
   names.map((name) => html`<option key=${name} value=${name} selected=${name === selected}>${name}</option>`);
 const buildHeadline = (level, text, ...notes) => ({ data: { answer: { level, parts: [text], notes } } });
-export const NO_DATABASE = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
+const NO_DATABASE = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
+/** Return the headline when no database is selected: none exists, or the list is still loading or failed to load. */
+export const getEmptyHeadline = (databases) => (databases.data ? NO_DATABASE : databases);
 
-/** The sources that the user may read. `name` is the one in the address, or else the first that is not `absent`. */
+/**
+ * Load the databases and snapshots that the user may read, and resolve the source that the URL `requested`.
+ *
+ * In the result, `name` is the selected source: `database` followed by `suffix`, which identifies a snapshot or time
+ * and is empty for live data. If `requested` omits the database, the first source not listed in `absent` is selected.
+ */
 export function useSources(requested = "", absent = []) {
   const databases = usePolling("databases", 0);
   const listing = usePolling("readable-snapshots", 0);
@@ -83,18 +95,26 @@ export function useSources(requested = "", absent = []) {
     .map((snapshot) => ({ ...snapshot, suffix: `@${snapshot.id}@${snapshot.repository}` }));
   const liveNames = databases.data?.databases ?? [];
   const knownNames = [...new Set([...liveNames, ...snapshots.flatMap((snapshot) => snapshot.databases)])];
-  function listNames(wanted) {
-    if (!wanted) return liveNames;
-    // Only the changes say which databases existed at a time. So all that are known are offered.
-    if (wanted.startsWith(TIME_PREFIX)) return knownNames;
-    return snapshots.find((snapshot) => snapshot.suffix === wanted)?.databases ?? [];
+
+  /** Return the database names to offer for a suffix. */
+  function listNames(wantedSuffix) {
+    if (!wantedSuffix) return liveNames;
+    // Only the archived changes record which databases existed at a given time, so offer all known names.
+    if (wantedSuffix.startsWith(TIME_PREFIX)) return knownNames;
+    return snapshots.find((snapshot) => snapshot.suffix === wantedSuffix)?.databases ?? [];
   }
-  const candidates = listNames(requested);
-  const firstName = candidates.find((candidate) => !absent.includes(candidate + requested)) ?? candidates.at(-1);
-  const name = /^[^@]/.test(requested) ? requested : firstName ? firstName + requested : "";
+
+  let name = requested;
+  const omitsDatabase = !requested || requested.startsWith("@");
+  if (omitsDatabase) {
+    const candidates = listNames(requested);
+    const firstName = candidates.find((candidate) => !absent.includes(candidate + requested)) ?? candidates.at(-1);
+    name = firstName ? firstName + requested : "";
+  }
   const [database] = name.split("@");
   const suffix = name.slice(database.length);
-  /** The source for the values of the menus. A database that did not exist at that time gives way to another one. */
+
+  /** Return the source for a menu selection. If the database did not exist then, use the first one that did. */
   function choose(wantedDatabase, wantedSuffix) {
     const names = listNames(wantedSuffix);
     return (names.includes(wantedDatabase) ? wantedDatabase : names[0] ?? wantedDatabase) + wantedSuffix;
@@ -102,6 +122,7 @@ export function useSources(requested = "", absent = []) {
   return { databases, listing, snapshots, name, database, suffix, names: listNames(suffix), knownNames, choose };
 }
 
+/** The controls that select a database, and a snapshot or time. `onChoose` receives the new source. */
 function SourceMenus({ sources: { listing, snapshots, database, suffix, names, choose }, onChoose }) {
   const isListed = !suffix || snapshots.some((snapshot) => snapshot.suffix === suffix);
   function chooseTime(unixMs) {
@@ -109,7 +130,7 @@ function SourceMenus({ sources: { listing, snapshots, database, suffix, names, c
     onChoose(unixMs ? `${database}${TIME_PREFIX}${new Date(unixMs).toISOString()}@${repository}` : choose(database, ""));
   }
   const unreadable = listing.data?.unreadable ?? [];
-  const warning = listing.error ? "The snapshots are not known at the moment."
+  const warning = listing.error ? "The snapshot list is currently unavailable."
     : unreadable.length > 0 && `Cannot read the snapshots in: ${unreadable.join(", ")}.`;
   return html`
     ${database && html`<label>Database <select onChange=${(event) => onChoose(event.target.value + suffix)}>
@@ -127,18 +148,20 @@ function SourceMenus({ sources: { listing, snapshots, database, suffix, names, c
     ${warning && html`<small>${warning}</small>`}`;
 }
 
+/** List the classes of a database, and preview the records of `className`. For a backup, also show what changed. */
 export function DatabaseView({ route: [source, className] }) {
   const [absent, setAbsent] = useState([]);
   const sources = useSources(source, absent);
   const { databases, name, suffix } = sources;
-  // A snapshot never changes.
+  // Only live data is polled, because a backup never changes.
   const schema = usePolling(name ? `database/${encodeURIComponent(name)}` : null, suffix ? 0 : 10);
+  // If the database did not exist at the chosen point, let `useSources` try the next one.
   useEffect(() => { if (isDatabaseAbsent(schema.error)) setAbsent([...absent, name]); }, [schema.error]);
   const [queryError, setQueryError] = useState();
   const classes = schema.data?.classes ?? [];
   const point = schema.data?.point;
   const expandedClass = classes.find((schemaClass) => schemaClass.name === className);
-  const headline = name ? schema : databases.data ? NO_DATABASE : databases;
+  const headline = name ? schema : getEmptyHeadline(databases);
   return html`
     <${Headline} question=${suffix ? "What was in my database?" : "What is in my database?"} resource=${headline} />
     <div class="choice menus"><${SourceMenus} sources=${sources}
@@ -169,14 +192,30 @@ export function DatabaseView({ route: [source, className] }) {
       </tbody></table></div>`}`;
 }
 
+/** Return the headline of the Query view. `outcome` is undefined while the query is running. */
+function buildQueryHeadline(statement, mode, outcome) {
+  if (!statement) return buildHeadline("none", "Enter a SELECT and press Ctrl+Enter. Queries are read-only.");
+  if (!outcome) return {};
+  if (outcome.error) return buildHeadline("bad", "The query failed.", [outcome.error.message]);
+  if (mode === "explain") return buildHeadline("good", "This is the query plan. The query was not run.");
+
+  const [singular, plural] = mode === "graph" ? ["vertex", "vertices"] : ["row", "rows"];
+  const noun = outcome.count === 1 ? singular : plural;
+  const elapsedText = outcome.ms === undefined ? "" : ` in ${Math.round(outcome.ms)} ms`;
+  return buildHeadline("good", `${formatNumber(outcome.count)} ${noun}${elapsedText}.`);
+}
+
+/** A query editor with its result. The query is stored in the URL, so running it means navigating to that URL. */
 export function QueryView({ route: [source, mode = "table", statement = ""] }) {
   const sources = useSources(source);
   const { name } = sources;
   const form = useRef();
   const [lastOutcome, setLastOutcome] = useState();
   const [repeats, setRepeats] = useState(0);
+  // Identifies one execution. A new key reruns the query and invalidates the previous outcome.
   const runKey = JSON.stringify([name, mode, statement, repeats]);
   const outcome = lastOutcome?.runKey === runKey ? lastOutcome : undefined;
+
   function runQuery(chosen) {
     const fields = Object.fromEntries(new FormData(form.current));
     const previousHash = location.hash;
@@ -187,16 +226,8 @@ export function QueryView({ route: [source, mode = "table", statement = ""] }) {
     event.preventDefault();
     runQuery(name);
   }
-  const [singular, plural] = mode === "graph" ? ["vertex", "vertices"] : ["row", "rows"];
-  const elapsedText = outcome?.ms === undefined ? "" : ` in ${Math.round(outcome.ms)} ms`;
-  let headline = {};
-  if (!statement) headline = buildHeadline("none", "Write a SELECT, and press Ctrl+Enter. Changes are refused.");
-  else if (outcome?.error) headline = buildHeadline("bad", "The query failed.", [outcome.error.message]);
-  else if (outcome && mode === "explain") headline = buildHeadline("good", "The plan of the query. It was not run.");
-  else if (outcome) {
-    const noun = outcome.count === 1 ? singular : plural;
-    headline = buildHeadline("good", `${formatNumber(outcome.count)} ${noun}${elapsedText}.`);
-  }
+
+  const headline = buildQueryHeadline(statement, mode, outcome);
   return html`
     <${Headline} question=${`What does this query return${sources.suffix ? ` ${describeState(sources.suffix)}` : ""}?`}
       resource=${headline} />

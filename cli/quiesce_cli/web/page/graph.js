@@ -1,4 +1,4 @@
-// A graph of vertices and edges. It grows by the neighbours that the user asks for, up to a limit.
+// Draws a query result as a graph with Cytoscape.js. Users can expand the neighbours of a vertex, up to a limit.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { fetchJson, formatNumber } from "./common.js";
@@ -7,13 +7,14 @@ const MAX_VERTICES = 300;
 const MAX_NEIGHBOURS = 50;
 const COLOURS = ["#2f8797", "#b06a12", "#8461bd", "#4d8a45", "#bb4f7a", "#5079c2", "#92762c", "#6d7a84"];
 
+/** Return a short label for a vertex: a name-like field, or else its first string field, or else its record id. */
 function getLabel(vertex) {
   const texts = Object.entries(vertex).filter(([name, value]) => name[0] !== "@" && typeof value === "string");
   const [, text] = texts.find(([name]) => /name|title|label/i.test(name)) ?? texts[0] ?? ["", vertex["@rid"]];
   return text.length > 24 ? `${text.slice(0, 23)}…` : text;
 }
 
-/** `out_Knows` leads to the edges of class Knows that begin at the vertex. */
+/** Return the edge class of a vertex field. For example, `out_Knows` lists the outgoing edges of class Knows. */
 const getEdgeClass = (field) => field.replace(/^(out|in)_/, "") || "E";
 const getDirection = (field) => (field.startsWith("out_") ? "out" : "in");
 
@@ -29,56 +30,75 @@ function VertexDetails({ vertex, vertexCount, onExpand }) {
         `show ${formatNumber(count)}`}</button>`)}`;
 }
 
+const listClasses = (vertices) => [...new Set([...vertices.values()].map((vertex) => vertex["@class"]))].sort();
+
+/** Explain why vertices are missing from the graph. Return an empty string if there is nothing to explain. */
+function describeOmissions(shownCount, hiddenCount) {
+  if (hiddenCount) return `${formatNumber(hiddenCount)} more vertices are not shown: the limit is ${MAX_VERTICES}.`;
+  return shownCount ? "" : "The graph shows only records whose class extends V or E.";
+}
+
+/** Return the Cytoscape.js style sheet for the page's current colours. */
+function buildStyle() {
+  const pageStyle = getComputedStyle(document.documentElement);
+  const ink = pageStyle.getPropertyValue("--ink");
+  const sheet = pageStyle.getPropertyValue("--sheet");
+  return [
+    { selector: "node", style: {
+      label: "data(label)", color: ink, "font-size": 11, "text-valign": "bottom", "text-margin-y": 4,
+      "text-background-color": sheet, "text-background-opacity": 0.75,
+      width: 22, height: 22, "background-color": (node) => COLOURS[node.data("colour") % COLOURS.length] } },
+    { selector: "node:selected", style: { "border-width": 4, "border-color": ink } },
+    { selector: "edge", style: {
+      width: 1.5, "line-color": "#8b9aa4", "target-arrow-color": "#8b9aa4", "target-arrow-shape": "triangle",
+      "curve-style": "bezier", "arrow-scale": 0.8 } },
+  ];
+}
+
+/** Add the vertices, and the edges between them, that the graph does not contain yet. */
+function addElements(graph, vertices, edges) {
+  const classNames = listClasses(vertices);
+  const addElement = (data) => { if (graph.getElementById(data.id).empty()) graph.add({ data }); };
+  for (const vertex of vertices.values()) {
+    addElement({ id: vertex["@rid"], label: getLabel(vertex), colour: classNames.indexOf(vertex["@class"]) });
+  }
+  // A new class can shift the colours of the existing classes.
+  graph.nodes().forEach((node) => { node.data("colour", classNames.indexOf(vertices.get(node.id())["@class"])); });
+  for (const edge of edges) {
+    if (!vertices.has(edge.out) || !vertices.has(edge.in)) continue;
+    addElement({ id: edge["@rid"], source: edge.out, target: edge.in });
+  }
+}
+
+/** Draw the result of a statement, with a panel for the selected vertex. `onDone` gets the vertex count or error. */
 export function Graph({ database, statement, onDone }) {
   const container = useRef();
   const graphRef = useRef();
   const [vertices, setVertices] = useState(new Map());
   const [selectedRid, setSelectedRid] = useState("");
   const [note, setNote] = useState("");
-  const classes = [...new Set([...vertices.values()].map((vertex) => vertex["@class"]))].sort();
+  const classes = listClasses(vertices);
 
+  /** Run a query and merge its result into the graph. Return the vertex count, or undefined after unmounting. */
   async function loadGraph(command, knownVertices) {
     const [{ default: cytoscape }, response] = await Promise.all([
       import("./vendor/cytoscape.js"),
       fetchJson(`graph/${encodeURIComponent(database)}`, { command }),
     ]);
     if (!container.current) return;
+
     const allVertices = new Map(knownVertices);
     for (const vertex of response.vertices) {
       if (allVertices.size < MAX_VERTICES || allVertices.has(vertex["@rid"])) allVertices.set(vertex["@rid"], vertex);
     }
     const hiddenCount = response.hidden + response.vertices.filter((vertex) => !allVertices.has(vertex["@rid"])).length;
-    setNote(hiddenCount
-      ? `${formatNumber(hiddenCount)} more vertices are not shown: a graph has at most ${MAX_VERTICES}.`
-      : allVertices.size ? "" : "The graph shows only records whose class extends V or E.");
+    setNote(describeOmissions(allVertices.size, hiddenCount));
     setVertices(allVertices);
-    const classNames = [...new Set([...allVertices.values()].map((vertex) => vertex["@class"]))].sort();
-    const pageStyle = getComputedStyle(document.documentElement);
-    const [ink, sheet] = ["--ink", "--sheet"].map((name) => pageStyle.getPropertyValue(name));
-    graphRef.current ??= cytoscape({
-      container: container.current,
-      maxZoom: 1.5,
-      style: [
-        { selector: "node", style: {
-          label: "data(label)", color: ink, "font-size": 11, "text-valign": "bottom", "text-margin-y": 4,
-          "text-background-color": sheet, "text-background-opacity": 0.75,
-          width: 22, height: 22, "background-color": (node) => COLOURS[node.data("colour") % COLOURS.length] } },
-        { selector: "node:selected", style: { "border-width": 4, "border-color": ink } },
-        { selector: "edge", style: {
-          width: 1.5, "line-color": "#8b9aa4", "target-arrow-color": "#8b9aa4", "target-arrow-shape": "triangle",
-          "curve-style": "bezier", "arrow-scale": 0.8 } },
-      ],
-    }).on("select", "node", (event) => setSelectedRid(event.target.id()));
+
+    graphRef.current ??= cytoscape({ container: container.current, maxZoom: 1.5, style: buildStyle() })
+      .on("select", "node", (event) => setSelectedRid(event.target.id()));
     const graph = graphRef.current;
-    const addElement = (data) => { if (graph.getElementById(data.id).empty()) graph.add({ data }); };
-    for (const vertex of allVertices.values()) {
-      addElement({ id: vertex["@rid"], label: getLabel(vertex), colour: classNames.indexOf(vertex["@class"]) });
-    }
-    graph.nodes().forEach((node) => { node.data("colour", classNames.indexOf(allVertices.get(node.id())["@class"])); });
-    for (const edge of response.edges) {
-      if (!allVertices.has(edge.out) || !allVertices.has(edge.in)) continue;
-      addElement({ id: edge["@rid"], source: edge.out, target: edge.in });
-    }
+    addElements(graph, allVertices, response.edges);
     graph.layout({ name: "cose", animate: false, padding: 30, randomize: knownVertices.size === 0 }).run();
     return allVertices.size;
   }

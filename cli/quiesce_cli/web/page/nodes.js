@@ -1,10 +1,21 @@
-// Which node is out of service, and why?
+// The Nodes view: which nodes are out of service, and why.
 
 import { html } from "./vendor/preact.js";
 import { Headline, StatusIcon, TableHead, Time, formatNumber, formatSize } from "./common.js";
 
 const MAX_CHANGES = 64;
-const getNodeStatus = (node) => (node.error ? "bad" : node.serving === "serving" ? "good" : "note");
+
+function getNodeStatus(node) {
+  if (node.error) return "bad";
+  return node.serving === "serving" ? "good" : "note";
+}
+
+function describeCoordinatorState(answers, leads) {
+  if (!answers) return "down";
+  return leads ? "leader" : "follower";
+}
+
+const formatLag = (entries) => `${formatNumber(entries)} ${entries === 1 ? "entry" : "entries"}`;
 
 const Coordinators = ({ coordinators }) => coordinators.length > 0 && html`
   <h2>Coordinators</h2>
@@ -13,13 +24,14 @@ const Coordinators = ({ coordinators }) => coordinators.length > 0 && html`
     <tbody>${coordinators.map(({ address, answers, leads, version }) => html`<tr>
       <th scope="row">${address}</th>
       <td class="nowrap"><${StatusIcon} status=${answers ? "good" : "warn"} />
-        ${" "}${answers ? (leads ? "leader" : "follower") : "down"}</td>
+        ${" "}${describeCoordinatorState(answers, leads)}</td>
       <td>${version}</td></tr>`)}</tbody>
   </table></div>`;
 
+/** Tables of the nodes, the coordinators, and the nodes' recent state changes, newest first. */
 export function NodesView({ nodes, health }) {
   const members = nodes.data?.nodes ?? [];
-  // A node that is down cannot report its last change, but the coordinator has seen it.
+  // An unreachable node cannot report its own outage, so take the time from the `node-down` condition.
   const listOutages = (node) => (health.data?.conditions ?? [])
     .filter(({ kind, subject, since_ms }) => kind === "node-down" && subject === String(node.node_id) && since_ms > 0)
     .map(({ since_ms }) => ({ at_ms: since_ms, state: "unreachable" }));
@@ -39,7 +51,7 @@ export function NodesView({ nodes, health }) {
             ${node.error && listOutages(node).map(({ at_ms }) =>
               html`<small class="reason">since <${Time} unixMs=${at_ms} /></small>`)}</td>
           <td>${node.role}</td>
-          <td class="number">${node.error ? "–" : `${formatNumber(node.lag)} ${node.lag === 1 ? "entry" : "entries"}`}</td>
+          <td class="number">${node.error ? "–" : formatLag(node.lag)}</td>
           <td class="number">${node.status?.disk ? formatSize(node.status.disk.free_bytes) : "–"}
             ${node.status?.disk?.full && " – full"}</td>
           <td>${node.status?.version ?? "–"}</td>

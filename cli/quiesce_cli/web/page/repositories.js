@@ -1,29 +1,36 @@
-// Where are my backups, and how are they protected?
+// The Repositories view: where the backups are stored, and how they are protected.
 
 import { html } from "./vendor/preact.js";
 import { Headline, StatusIcon, TableHead, Time, formatNumber, formatSize, usePolling } from "./common.js";
 
-const describeCopies = ({ policy, source, snapshots, has_newest }, readable) =>
-  `${policy}, from ${source}${readable ? `: ${formatNumber(snapshots)}${has_newest ? "" : ", not the newest"}` : ""}`;
+/** Describe the snapshots that a policy copies into a repository. */
+function describeCopies({ policy, source, snapshots, has_newest }, readable) {
+  const origin = `${policy}, from ${source}`;
+  if (!readable) return origin;
+  const warning = has_newest ? "" : ", latest missing";
+  return `${origin}: ${formatNumber(snapshots)}${warning}`;
+}
 
 function RepositoryRow({ repository }) {
   const { name, address, readable, stored_bytes, encrypted, lock_days, copies } = repository;
-  const hasProtection = encrypted !== undefined;
+  const isProtectionKnown = encrypted !== undefined;
+  const encryption = encrypted ? "encrypted" : "not encrypted";
+  const lock = lock_days ? `locked for ${lock_days} d` : "not locked";
   return html`<tr>
     <th scope="row"><${StatusIcon} status=${readable ? "good" : "bad"} /> ${name}
       <small class="address">${address}</small></th>
     <td class="number">${stored_bytes === null ? "–" : formatSize(stored_bytes)}</td>
     <td class="number">${readable ? formatNumber(repository.snapshots) : "unknown"}</td>
     <td><${Time} unixMs=${repository.newest_ms} withoutAge /></td>
-    <td>${hasProtection ? (encrypted ? "encrypted" : "not encrypted") : "–"}</td>
-    <td class="nowrap">${hasProtection ? (lock_days ? `locked for ${lock_days} d` : "not locked") : "–"}</td>
+    <td>${isProtectionKnown ? encryption : "–"}</td>
+    <td class="nowrap">${isProtectionKnown ? lock : "–"}</td>
     <td>${repository.policies.join(", ") || "–"}</td>
     <td>${copies.length > 0 ? copies.map((copy) => html`<p>${describeCopies(copy, readable)}</p>`) : "–"}</td>
   </tr>`;
 }
 
 export function RepositoriesView() {
-  // The coordinator lists all objects for this.
+  // Poll rarely, because the coordinator lists all objects for this request.
   const resource = usePolling("repositories", 60);
   const repositories = resource.data?.repositories ?? [];
   return html`

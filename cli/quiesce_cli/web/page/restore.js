@@ -1,4 +1,4 @@
-// Can I restore, and to when? What is in a snapshot, and what will be deleted next?
+// The Restore view, which shows the available recovery points, and the Snapshots view.
 
 import { html, useState } from "./vendor/preact.js";
 import {
@@ -7,22 +7,26 @@ import {
 } from "./common.js";
 import { ArchiveTimeline } from "./timeline.js";
 
+const MAX_RUNS_PER_DAY = 24;
 const STATE_LABELS = {
   verified: "verified by a test restore",
   made: "backup made",
   running: "backup is running",
   unknown: "backup made, but not found in a readable repository",
-  deleted: "backup made, deleted since by retention",
+  deleted: "backup made, later deleted by retention",
   failed: "backup failed",
   missed: "backup missed",
   none: "no backup",
 };
 const describeDay = (day) => `${formatDate(day.date)}: ${STATE_LABELS[day.state]}`;
 
-/** The encryption and the locks of a snapshot's repository. */
-const describeProtection = ({ protection }) => !protection ? "unknown"
-  : [protection.encrypted ? "encrypted" : "not encrypted",
-    protection.lock_days ? `locked for ${protection.lock_days} d` : "not locked"].join(", ");
+/** Describe the encryption and object lock of a snapshot's repository. */
+function describeProtection({ protection }) {
+  if (!protection) return "unknown";
+  const encryption = protection.encrypted ? "encrypted" : "not encrypted";
+  const lock = protection.lock_days ? `locked for ${protection.lock_days} d` : "not locked";
+  return `${encryption}, ${lock}`;
+}
 
 const BackupRun = ({ run, commands }) => html`<li>
   <p><${StatusIcon} status=${run.state} /> <${Time} unixMs=${run.at_ms} />, ${STATE_LABELS[run.state]}
@@ -32,6 +36,7 @@ const BackupRun = ({ run, commands }) => html`<li>
   <${CopyableCommand} text=${commands[run.snapshot_id]} />
 </li>`;
 
+/** The backup calendar of one policy. Selecting a day lists its backups. `commands` maps snapshot ids to commands. */
 function PolicyRow({ policy, commands }) {
   const [selectedDate, setSelectedDate] = useState("");
   const selectedDay = policy.days.find(({ date }) => date === selectedDate);
@@ -49,13 +54,14 @@ function PolicyRow({ policy, commands }) {
     </fieldset>
     ${selectedDay && html`<div class="day"><h3>${formatDate(selectedDay.date)}</h3>
       ${selectedDay.runs.length > 0
-        ? html`<ul>${selectedDay.runs.toReversed().slice(0, 24).map((run) =>
+        ? html`<ul>${selectedDay.runs.toReversed().slice(0, MAX_RUNS_PER_DAY).map((run) =>
             html`<${BackupRun} run=${run} commands=${commands} />`)}</ul>`
         : html`<p>${STATE_LABELS[selectedDay.state]}</p>`}
     </div>`}
   </section>`;
 }
 
+/** The command that restores the latest state, the continuous backup timeline, and a calendar for each policy. */
 export function RestoreView({ backups }) {
   const data = backups.data;
   const commands = data?.restore_commands;
@@ -64,9 +70,9 @@ export function RestoreView({ backups }) {
       ${data?.newest && html`<div class="next">
         <${CopyableCommand} text=${data.archive?.restore_command || commands[data.newest]} />
         ${data.snapshots.some(({ protection }) => protection?.encrypted) &&
-          html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
+          html`<small>To decrypt the backup, set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
     <//>
-    ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>
+    ${backups.error && html`<p class="hint">You can list the snapshots without a running cluster:</p>
       ${(data?.list_commands?.length ? data.list_commands : ["quiesce snapshots list --help"]).map((command) =>
         html`<${CopyableCommand} text=${command} />`)}`}
     ${data?.archive && html`<${ArchiveTimeline} archive=${data.archive} />`}
@@ -74,12 +80,12 @@ export function RestoreView({ backups }) {
       html`<${PolicyRow} key=${policy.name} policy=${policy} commands=${commands} />`)}
     ${data?.hidden > 0 && html`<p>${data.hidden} more policies: <code>quiesce policies</code></p>`}
     ${data && html`<p class="hint">Choose a day to see its backups, and the command that restores each of them.</p>
-      <ul class="legend" aria-label="Signs in the calendar">
+      <ul class="legend" aria-label="Calendar legend">
       ${Object.entries(STATE_LABELS).filter(([state]) => state !== "none").map(([state, text]) =>
         html`<li><${StatusIcon} status=${state} /> ${text}</li>`)}</ul>`}`;
 }
 
-// --- What is in a snapshot, and what will be deleted next?
+// --- The Snapshots view
 
 function SnapshotContent({ snapshot, command }) {
   const path = `snapshot/${encodeURIComponent(snapshot.id)}?repository=${encodeURIComponent(snapshot.repository)}`;
@@ -92,19 +98,22 @@ function SnapshotContent({ snapshot, command }) {
       <td class="number">${formatSize(database.bytes_raw)}</td></tr>`)}
     </tbody></table>
     <p class="facts">${data.nodes.length > 0 && html`Nodes ${data.nodes.join(", ")} had the same content. `}
-      It was ${formatSize(snapshot.bytes_uploaded)} to store, because
+      This backup uploaded ${formatSize(snapshot.bytes_uploaded)}, because
       ${" "}${formatNumber(snapshot.pages - snapshot.pages_uploaded)} of
-      ${" "}${formatNumber(snapshot.pages)} pages were in the repository already.</p>
+      ${" "}${formatNumber(snapshot.pages)} pages were already in the repository.</p>
     <${CopyableCommand} text=${command} />`;
 }
 
+/** Return what retention will do with a snapshot, as an icon status and an explanation. */
 function describeRetention(snapshot, decision) {
-  if (snapshot.damage) return ["bad", snapshot.damage];
-  if (snapshot.pinned) return ["good", `pinned: ${snapshot.pinned}`];
-  if (!decision) return ["good", "kept until you delete it"];
-  return [decision.keep ? "good" : "warn", decision.keep ? decision.reasons.join("; ") : "will be deleted"];
+  if (snapshot.damage) return { status: "bad", reason: snapshot.damage };
+  if (snapshot.pinned) return { status: "good", reason: `pinned: ${snapshot.pinned}` };
+  if (!decision) return { status: "good", reason: "kept until you delete it" };
+  if (decision.keep) return { status: "good", reason: decision.reasons.join("; ") };
+  return { status: "warn", reason: "will be deleted" };
 }
 
+/** A table of the snapshots and their retention. The snapshot in the route is expanded to show its content. */
 export function SnapshotsView({ route, backups }) {
   const plan = usePolling("retention", 120);
   return html`
@@ -116,7 +125,7 @@ export function SnapshotsView({ route, backups }) {
       ]} />
       <tbody>${backups.data.snapshots.map((snapshot) => {
         const expanded = route[0] === snapshot.id;
-        const [status, reason] = describeRetention(snapshot, plan.data?.decisions[snapshot.id]);
+        const { status, reason } = describeRetention(snapshot, plan.data?.decisions[snapshot.id]);
         return html`<tr key=${snapshot.id}>
           <th scope="row"><a href=${expanded ? "#/snapshots" : `#/snapshots/${snapshot.id}`} aria-expanded=${expanded}>
             <${Time} unixMs=${snapshot.log_position.time_ms} withoutAge /></a>${" "}

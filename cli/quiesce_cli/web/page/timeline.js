@@ -1,4 +1,4 @@
-// The time line of continuous backup: the recovery window, its snapshots and gaps, and the number of changes.
+// The continuous backup chart in the Restore view: the recovery window, its snapshots and gaps, and the write activity.
 
 import { html, useState } from "./vendor/preact.js";
 import {
@@ -8,15 +8,15 @@ import {
 
 const SCALES = ["Hour", "Day", "All"];
 const KEY_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
-// An arrow key moves the cursor by this part of the line.
+// An arrow key moves the cursor by this fraction of the chart width.
 const KEY_STEP_SHARE = 0.01;
-// So many labels fit on a phone.
+// The number of labels that fit on a phone screen.
 const MAX_TICKS = 5;
 const DAY_MS = 86_400_000;
 const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200]
   .map((seconds) => seconds * 1000);
 
-/** Round local times in a period, with their labels. */
+/** Return the axis ticks for a period: round local times, with their labels. */
 function listTicks(startMs, endMs) {
   const minStepMs = (endMs - startMs) / MAX_TICKS;
   const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? DAY_MS * Math.ceil(minStepMs / DAY_MS);
@@ -26,7 +26,7 @@ function listTicks(startMs, endMs) {
     .filter((unixMs) => unixMs <= endMs).map((unixMs) => ({ unixMs, label: formatTick(unixMs, stepMs) }));
 }
 
-/** The time that can be restored, and is nearest to a time. */
+/** Return the restorable time that is nearest to `unixMs`. */
 function findRestorable(ranges, unixMs) {
   const candidates = ranges.map(({ start_ms, end_ms }) => Math.max(start_ms, Math.min(unixMs, end_ms)));
   return candidates.reduce((best, time) => (Math.abs(time - unixMs) < Math.abs(best - unixMs) ? time : best));
@@ -40,7 +40,7 @@ const WindowRow = ({ name, timeline, lag }) => html`<tr><th scope="row">${name}<
   <td class="number">${lag}</td></tr>`;
 
 export function ArchiveTimeline({ archive }) {
-  // A restored cluster has no window of its own until its policy is resumed.
+  // A restored cluster has no recovery window of its own until its policy is resumed, so draw an earlier one.
   const drawn = [archive, ...archive.earlier].find((timeline) => listRanges(timeline).length > 0);
   return html`<section class="timeline" aria-label="Time line">
     <h2>Continuous backup<small>policy ${archive.policy}${drawn && drawn !== archive && ", earlier timeline"}</small></h2>
@@ -54,15 +54,22 @@ export function ArchiveTimeline({ archive }) {
   </section>`;
 }
 
+/**
+ * An interactive chart of a recovery window: restorable ranges, gaps, snapshots, and a histogram of changes.
+ *
+ * The cursor follows the pointer or the arrow keys, and snaps to the nearest restorable time. The whole chart is a
+ * link that opens the Data view at that time. `timeline.histograms` contains one histogram per zoom level (SCALES).
+ */
 function WindowChart({ timeline, repository }) {
   const { periods, histograms } = timeline;
   const ranges = listRanges(timeline);
   const gaps = periods.filter(({ gap }) => gap);
   const [chosenScale, setChosenScale] = useState();
   const [cursorMs, setCursorMs] = useState();
+
   const firstMs = Math.min(...periods.map((period) => period.start_ms));
   const endMs = Math.max(...periods.map((period) => period.end_ms));
-  // At first, the finest scale that shows everything.
+  // Default to the finest scale that shows the entire window.
   const scale = chosenScale ?? histograms.findIndex(({ start_ms }, index) =>
     start_ms <= firstMs || index === histograms.length - 1);
   const { start_ms, step_ms, counts } = histograms[scale];
@@ -72,6 +79,7 @@ function WindowChart({ timeline, repository }) {
   const toStyle = (fromMs, untilMs) =>
     ({ left: `${toPercent(fromMs)}%`, width: `${toPercent(untilMs) - toPercent(fromMs)}%` });
   const isVisible = (period) => period.end_ms >= startMs;
+
   const bars = counts.map((count, index) => ({ count, fromMs: start_ms + index * step_ms }))
     .filter(({ count, fromMs }) => count > 0 && fromMs + step_ms > startMs);
   const highest = Math.max(...bars.map(({ count }) => count));
@@ -79,7 +87,7 @@ function WindowChart({ timeline, repository }) {
   const selectedCount = counts[Math.floor((selectedMs - start_ms) / step_ms)] ?? 0;
 
   function buildLink(unixMs) {
-    // The history goes on in the successor, so `end` would not mean this timeline.
+    // If another cluster continues this timeline, `end` would refer to that successor, so use an explicit time.
     const target = unixMs >= endMs && !timeline.successor_id ? "end" : new Date(unixMs).toISOString();
     return `#/data/${encodeURIComponent(`@at:${target}@${repository}`)}`;
   }
@@ -88,7 +96,7 @@ function WindowChart({ timeline, repository }) {
     return Math.round(startMs + (lengthMs * (event.clientX - box.left)) / box.width);
   }
   function openPointerTime(event) {
-    // A finger has not moved the cursor before. The key Enter gives a click without a place.
+    // A tap does not move the cursor first, so use the click position. Enter has no position, and its `detail` is 0.
     if (event.detail) event.currentTarget.href = buildLink(findRestorable(ranges, getPointerTime(event)));
   }
   function moveCursor(event) {
@@ -104,7 +112,7 @@ function WindowChart({ timeline, repository }) {
         onChange=${() => { setChosenScale(index); setCursorMs(); }} /> ${SCALES[index]}</label>`)}</fieldset>
     <a class="line" href=${buildLink(selectedMs)} onClick=${openPointerTime} onKeyDown=${moveCursor}
       onPointerMove=${(event) => setCursorMs(getPointerTime(event))}
-      aria-label=${`Open the data of ${formatDayAndTime(selectedMs, true)}. The arrow keys choose another time.`}>
+      aria-label=${`View the data as of ${formatDayAndTime(selectedMs, true)}. Use the arrow keys to change the time.`}>
       ${ranges.filter(isVisible).map((range) =>
         html`<span class="range" style=${toStyle(range.start_ms, range.end_ms)}></span>`)}
       ${gaps.filter(isVisible).map((gap) =>
@@ -115,15 +123,15 @@ function WindowChart({ timeline, repository }) {
         style=${{ left: `${toPercent(unixMs)}%` }} title=${`Snapshot of ${formatDayAndTime(unixMs, true)}`}></span>`)}
       <span class="cursor" style=${{ left: `${toPercent(selectedMs)}%` }}></span>
       ${bars.length > 0 && html`<small class="peak">
-        Changes in ${formatDuration(step_ms)}: ${formatNumber(highest)}</small>`}
+        Peak changes per ${formatDuration(step_ms)}: ${formatNumber(highest)}</small>`}
     </a>
     <p class="ticks" aria-hidden="true">${listTicks(startMs, endMs).map(({ unixMs, label }) =>
       html`<span style=${{ left: `${toPercent(unixMs)}%` }}>
         <small style=${{ translate: `${-toPercent(unixMs)}%` }}>${label}</small></span>`)}</p>
     <p class="ends">${roundInwards(startMs, endMs).map((unixMs) => html`<${TargetTime} unixMs=${unixMs} />`)}</p>
-    <p class="facts">A click opens the data of <b><${TargetTime} unixMs=${selectedMs} /></b>.
-      ${" "}Changes in this interval of ${formatDuration(step_ms)}: ${formatNumber(selectedCount)}.</p>
-    <ul class="legend" aria-label="Signs in the time line">
+    <p class="facts">Click to view the data as of <b><${TargetTime} unixMs=${selectedMs} /></b>.
+      ${" "}Changes in this ${formatDuration(step_ms)} interval: ${formatNumber(selectedCount)}.</p>
+    <ul class="legend" aria-label="Timeline legend">
       ${Object.entries({ range: "can be restored", bar: "changes", snapshot: "snapshot", gap: "gap" }).map(
         ([name, text]) => html`<li><span class=${name}></span> ${text}</li>`)}</ul>
     ${gaps.filter(isVisible).map((gap) => html`<p class="facts">Gap from <${Time} unixMs=${gap.start_ms} withSeconds

@@ -1,5 +1,5 @@
-"""The blocking clients. Each one runs its asynchronous client in an event loop in another thread.
+"""The blocking clients. Each one wraps an asynchronous client whose event loop runs in a background thread.
 
-`cluster.py` and `coordinator.py` are generated from the asynchronous clients by `make generate`. `base.py` has their
-hand-written parts. Retries, sessions and docstrings are written only in the asynchronous clients.
+`make generate` derives `cluster.py` and `coordinator.py` from the asynchronous clients, and `base.py` contains the
+hand-written parts. Retry logic, sessions and docstrings are maintained only in the asynchronous clients.
 """

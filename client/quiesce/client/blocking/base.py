@@ -1,7 +1,7 @@
 """The hand-written parts of the blocking clients.
 
-A method is here if it must run in the caller's thread, as SQL statements and the application's own functions do.
-The generated subclass gives it the complete docstring of its asynchronous form.
+A method belongs here if it must run in the caller's thread, as SQL statements and application callbacks do.
+The generated subclass adds the full docstring of the corresponding asynchronous method.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Result = TypeVar("Result")
 
 
 class Blocking(Generic[AsyncClientT_co]):
-    """The base of all blocking clients: the asynchronous client, and the loop in which it runs."""
+    """The base class of all blocking clients. It holds the asynchronous client and the thread that runs its loop."""
 
     def __init__(self, loop: LoopThread, async_client: AsyncClientT_co) -> None:
         self._thread = loop
@@ -48,7 +48,7 @@ class Blocking(Generic[AsyncClientT_co]):
 
 
 class BlockingClient(Blocking[ClosableT]):
-    """A blocking client that has its own event loop and stops it when it is closed. It is a context manager."""
+    """A blocking client that owns its event loop and stops it on `close`. It can be used as a context manager."""
 
     def __init__(self, async_client: ClosableT) -> None:
         super().__init__(LoopThread(), async_client)
@@ -78,14 +78,14 @@ class DatabaseBase(Blocking[AsyncDatabase]):
 
     @property
     def _raw(self) -> AsyncRawClient:
-        return self._async_client._raw  # noqa: SLF001  one library
+        return self._async_client._raw  # noqa: SLF001  internal to this library
 
     def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
-        """Change a record with a function, without losing the changes of other clients."""
+        """Update a record by applying a function to it, without overwriting concurrent changes."""
         change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = self._thread.run(change.read_document())
-            # The function runs in this thread. So it may use this client, and other threads need not wait for it.
+            # The function runs in the caller's thread, so it may use this client and does not block other threads.
             self._thread.run(change.write_if_unchanged(change.function(document)))
         return change.record
 
@@ -99,7 +99,7 @@ class DatabaseBase(Blocking[AsyncDatabase]):
         min_index: int = 0,
     ) -> Iterator[Row]:
         """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows."""
-        # The SQL engine takes long to import.
+        # Deferred, because the SQL engine is slow to import.
         from quiesce.client.sql.statements import execute_query, split_parameters
         from quiesce.sql.public_results import convert_rows
 
@@ -123,13 +123,13 @@ class DatabaseBase(Blocking[AsyncDatabase]):
         return convert_result(execute_command(self._raw, self._thread, self.name, statement, values, named, options))
 
     def transaction(self) -> Transaction:
-        """Return a transaction for a `with` block. The end of the block commits, and an exception rolls back."""
+        """Return a transaction for a `with` block. It commits when the block exits, or rolls back on an exception."""
         from quiesce.client.sql.transactions import Transaction
 
         return Transaction(self._raw, self._thread, self.name)
 
     def run_transaction(self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
-        """Call a function in a transaction, commit, and start again if the transaction conflicts with another one."""
+        """Call a function in a transaction and commit it, retrying if it conflicts with another transaction."""
         from quiesce.client.sql.transactions import run_transaction
 
         return run_transaction(self.transaction, function, self._raw.resolve_timeout(timeout))
@@ -146,7 +146,7 @@ class RawClientBase(Blocking[AsyncRawClient]):
         return ScriptSession(ClientDatabase(self._async_client, self._thread, database))
 
     def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
-        """Open the current state of a database, for Quiesce's own readers. All reads of the view see that state."""
+        """Open a consistent view of the database's current state. For internal use by Quiesce."""
         from quiesce.client.sql.statements import ClientDatabase
 
         return ClientDatabase(self._async_client, self._thread, database).open_view()

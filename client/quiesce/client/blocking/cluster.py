@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 
 class Client(base.BlockingClient[AsyncClient]):
-    """The client of one cluster. It finds the nodes and the leader, avoids nodes that do not serve, and retries safely.
+    """A client for one cluster. It discovers the nodes and the leader, avoids unavailable nodes, and retries safely.
 
     Create one client for your program, and call `database` to work with records and SQL. Many threads can share a
     Client, and many tasks of one event loop can share an AsyncClient. Both are context managers.
 
-    A write is applied exactly once, even if the client has to send it several times. If the client cannot find out
-    whether a write was applied, it raises OutcomeUnknown. Errors that mean that nothing was changed are a NotApplied.
+    A write is applied exactly once, even if the client has to send it several times. If the client cannot determine
+    whether a write was applied, it raises OutcomeUnknown. A NotApplied error guarantees that nothing was changed.
 
     Attributes:
         admin: manages the nodes of the cluster.
@@ -71,29 +71,29 @@ class Client(base.BlockingClient[AsyncClient]):
     ) -> None:
         """Create a client. It connects on first use.
 
-        Each keyword argument can also be an option in the URL. If both are given, the argument is used.
+        Each keyword argument can also be set as an option in the URL. The argument takes precedence.
 
         Args:
             url: a connection URL, such as `quiesce://db1:7101,db2:7101/shop?ca=ca.crt&timeout=5`, or only addresses,
                 such as `"localhost"` or `["db1:7101", "db2:7101"]`. One node is enough, and the default port is 7101.
-                If there is a standby, give the addresses of both sites. The client chooses the primary.
-            ca: the file with the certificate of the cluster's authority, for TLS. Empty: no TLS. The default is
-                QUIESCE_CA, or else comes from the user's context with one of the addresses.
-            token: the token of a user, or a function that returns the current one. Empty: none. The default is
-                QUIESCE_TOKEN, or else comes from that context, unless it belongs to another authority than `ca`.
-            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
-            timeout: seconds or a timedelta for a call with all its attempts (default: 10 seconds).
-            attempt_timeout: the time after which the first attempt is given up and another node is asked; at most a
-                third of `timeout`. After a timeout, the next attempt gets more time.
-            name: the name of this client. The cluster stores it with the client's sessions.
-            follow_primary: move to a promoted standby at one of the addresses (default: True). Pass False in a program
-                that administers one particular cluster.
+                If you run a standby, specify the addresses of both sites, and the client chooses the primary.
+            ca: the path to the cluster's CA certificate, which enables TLS. An empty string disables TLS. Defaults to
+                QUIESCE_CA, or else to the CA of the saved context that contains one of the addresses.
+            token: a user's token, or a function that returns the current token. An empty string sends no token.
+                Defaults to QUIESCE_TOKEN, or else to the token of that context, unless its CA differs from `ca`.
+            insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the defaults above.
+            timeout: the time limit for a call, including retries, in seconds or as a timedelta (default: 10 seconds).
+            attempt_timeout: how long to wait for the first attempt before trying another node. It is capped at a
+                third of `timeout`, and grows each time an attempt times out.
+            name: a name for this client, which the cluster stores with the client's sessions.
+            follow_primary: switch to a standby at one of the addresses when it is promoted (default: True). Pass False
+                in a program that administers one particular cluster.
 
         Raises:
             InvalidRequest: the URL is malformed, or has an unknown option.
-            SecretWithoutTls: there is a token, but no TLS.
-            PlainTextRefused: an address may belong to another machine, and there is neither TLS nor `insecure`.
-            FileUnusable: the certificate, or the file with the contexts, cannot be read.
+            SecretWithoutTls: a token is set, but TLS is not enabled.
+            PlainTextRefused: an address may be remote, and neither TLS nor `insecure` is enabled.
+            FileUnusable: the CA certificate or the contexts file cannot be read.
         """
         super().__init__(
             AsyncClient(
@@ -122,25 +122,25 @@ class Client(base.BlockingClient[AsyncClient]):
 
     @property
     def credentials(self) -> Credentials:
-        """The arguments `ca`, `token` and `insecure` with their defaults, for other clients of the same cluster."""
+        """The effective `ca`, `token` and `insecure` arguments, for creating other clients of the same cluster."""
         return self._async_client.credentials
 
     @property
     def cluster_id(self) -> str | None:
-        """The id of the cluster, or None before the first call. It changes only if the client follows the primary."""
+        """The cluster id, or None before the first call. It changes only when the client switches to a new primary."""
         return self._async_client.cluster_id
 
     def database(self, name: str | None = None) -> Database:
-        """Return the handle of a database. This sends no request, so AsyncClient needs no `await` for it.
+        """Return a handle to a database. No request is sent, so with AsyncClient you do not `await` this method.
 
         Args:
-            name: the name of the database (default: the database in the client's URL).
+            name: the database name (default: the database in the client's URL).
 
         Returns:
             The handle. If the database does not exist, its methods raise UnknownDatabase.
 
         Raises:
-            InvalidRequest: neither `name` nor the URL names a database.
+            InvalidRequest: neither `name` nor the URL specifies a database.
 
         Example:
             >>> client.database("shop")
@@ -155,7 +155,7 @@ class Client(base.BlockingClient[AsyncClient]):
             The description of each database, with its name, classes and indexes.
 
         Raises:
-            NoAnswer, NoLeader: too few nodes answer.
+            NoAnswer, NoLeader: too few nodes are reachable.
 
         Example:
             >>> [database.name for database in client.list_databases()]
@@ -167,15 +167,15 @@ class Client(base.BlockingClient[AsyncClient]):
         """Create a database.
 
         Args:
-            name: the name of the database (default: the database in the client's URL).
-            exist_ok: if the database exists already, keep it and raise no error.
+            name: the database name (default: the database in the client's URL).
+            exist_ok: do not raise an error if the database already exists.
 
         Returns:
-            The handle of the database.
+            A handle to the database.
 
         Raises:
             DatabaseExists: the database exists, and `exist_ok` is false.
-            OutcomeUnknown: the answer was lost. With `exist_ok`, the call can be repeated safely.
+            OutcomeUnknown: the response was lost. With `exist_ok`, it is safe to retry the call.
 
         Example:
             >>> client.create_database("library", exist_ok=True)
@@ -184,14 +184,14 @@ class Client(base.BlockingClient[AsyncClient]):
         return Database(self._thread, self._thread.run(self._async_client.create_database(name, exist_ok=exist_ok)))
 
     def drop_database(self, name: str) -> None:
-        """Remove a database with all its records and definitions.
+        """Drop a database, including its schema and all of its records.
 
         Args:
-            name: the name of the database.
+            name: the database name.
 
         Raises:
             UnknownDatabase: the database does not exist.
-            OutcomeUnknown: the answer was lost. The database may be removed some seconds later.
+            OutcomeUnknown: the response was lost. The database may still be dropped a few seconds later.
 
         Example:
             >>> scratch = client.create_database("scratch")
@@ -201,15 +201,17 @@ class Client(base.BlockingClient[AsyncClient]):
 
 
 class Database(base.DatabaseBase):
-    """The handle of one database, for its records, SQL, transactions and schema.
+    """A handle to one database, for working with its records, SQL, transactions and schema.
 
-    Get it from `client.database(name)` or `client.create_database(name)`. A handle holds only its client and the name,
-    so it is cheap, can be shared like the client, and needs no closing. AsyncDatabase has the methods of Database:
-    use `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
+    Get a handle from `client.database(name)` or `client.create_database(name)`. Handles are cheap, can be shared in the
+    same way as their client, and do not need to be closed. AsyncDatabase has the same methods as Database: use
+    `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
 
-    Every method can raise UnknownDatabase, InvalidRequest for a wrong argument, and NoAnswer or NoLeader if too few
-    nodes answer. All errors that mean that nothing was changed are a NotApplied. After a write has raised
-    OutcomeUnknown, each read without `stale` first waits for its outcome, and raises EarlierWriteOpen on a timeout.
+    Every method can raise UnknownDatabase, InvalidRequest for an invalid argument, and NoAnswer or NoLeader if too few
+    nodes are reachable. A NotApplied error guarantees that nothing was changed.
+
+    After a write raises OutcomeUnknown, reads without `stale` first wait until that write has either been applied or
+    can no longer be applied. If this wait times out, they raise EarlierWriteOpen.
 
     Example:
         >>> shop = client.database("shop")
@@ -225,16 +227,16 @@ class Database(base.DatabaseBase):
 
         Args:
             ids: a list of at most 10,000 record ids, each a RID or a string such as "#6:0".
-            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
-            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: with `stale`, the minimum log index that the result must reflect, such as a write's `log_index`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
-            A dict of the records by their ids. Records that do not exist are left out.
+            A dict that maps each id to its record. Records that do not exist are omitted.
 
         Raises:
-            ReadTooLarge: the records do not fit into one answer. Read fewer at a time.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            ReadTooLarge: the records do not fit into one response. Read fewer records at a time.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> [person["name"] for person in shop.get([ada.rid, grace.rid]).values()]
@@ -249,16 +251,16 @@ class Database(base.DatabaseBase):
 
         Args:
             rid: a RID, or a string such as "#6:0".
-            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
-            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: with `stale`, the minimum log index that the result must reflect, such as a write's `log_index`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The record, or None if it does not exist.
 
         Raises:
             InvalidRequest: `rid` is not a record id.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> shop.get_one(ada.rid)["born"]
@@ -276,23 +278,23 @@ class Database(base.DatabaseBase):
         min_index: int = 0,
         timeout: Duration | None = None,
     ) -> LookupResult:
-        """Find records by the keys of an index.
+        """Look up records by index key.
 
         Args:
-            index_name: the name of the index.
+            index_name: the index name.
             keys: each key is a sequence with one value for each field of the index, as in `[["Ada"], ["Grace"]]`.
-            limit: the maximum number of records for each key; 0: the server's limit.
-            stale: accept the current state of any serving node, which may lack the latest writes.
-            min_index: as in `get`.
-            timeout: seconds or a timedelta for this call (default: the client's timeout).
+            limit: the maximum number of records for each key (default: the server's limit).
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: see `get`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The records found for each key, in the order of the keys.
 
         Raises:
             UnknownIndex: the index does not exist.
-            NotApplied: a key does not fit its fields.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            NotApplied: a key does not match the fields of the index.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> [matches] = shop.lookup("Person.name", [["Ada"]])
@@ -315,27 +317,27 @@ class Database(base.DatabaseBase):
         resume: bool = False,
         timeout: Duration | None = None,
     ) -> Scan:
-        """Read the records of a class with its subclasses, of a record cluster, or of the whole database, one by one.
+        """Iterate over the records of a class and its subclasses, of a record cluster, or of the whole database.
 
-        The records are ordered by their ids, and all are as of one log index: `log_index` of the returned iterator.
+        The records are ordered by id. They all reflect one log index, which is the iterator's `log_index`.
 
         Args:
-            class_name: the name of a class. Without it and `cluster`, the scan covers the whole database.
+            class_name: the class to scan. If neither this nor `cluster` is set, the whole database is scanned.
             cluster: the id of a record cluster.
-            stale: accept the current state of any serving node, which may lack the latest writes.
-            min_index: as in `get`.
-            after: continue after this record.
-            limit: the maximum number of records; 0: no limit.
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: see `get`.
+            after: start after the record with this id.
+            limit: the maximum number of records (default: no limit).
             resume: if the node fails during the scan, continue on another node, which may return a later state.
-                Without this, a scan that breaks after its first records raises NoAnswer.
-            timeout: the time to wait for each part of the answer (default: the client's timeout).
+                Without this option, a failure after the first records raises NoAnswer.
+            timeout: how long to wait for each batch of records (default: the client's timeout).
 
         Returns:
-            An iterator of records. It fetches them in batches, so the scan may be larger than your memory.
+            An iterator of records. It fetches them in batches, so the result does not need to fit into memory.
 
         Raises:
-            UnknownClass: there is no such class. The iteration raises this error.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
+            UnknownClass: there is no such class. This is raised during iteration.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
 
         Example:
             >>> [person["name"] for person in shop.scan(class_name="Person")]
@@ -357,21 +359,21 @@ class Database(base.DatabaseBase):
         )
 
     def write(self, operations: Sequence[Operation], *, timeout: Duration | None = None) -> WriteResult:
-        """Apply operations such as `create`, `create_edge`, `update` and `delete` as one transaction: all or none.
+        """Atomically apply a list of operations, such as `create`, `create_edge`, `update` and `delete`.
 
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
 
         Args:
-            operations: 10,000 at most, for example `[create({"name": "Ada"}, class_name="Person")]`.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            operations: at most 10,000 operations, for example `[create({"name": "Ada"}, class_name="Person")]`.
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
-            The id and the version of each operation's record, in order, and the log index of the write as `log_index`.
+            A list with the record id and version for each operation. Its `log_index` is the log index of the write.
 
         Raises:
             StaleVersion, DuplicateKey, ConstraintViolated, UnknownRecord, ...: nothing was applied.
-            OutcomeUnknown: it may or may not have been applied.
+            OutcomeUnknown: the write may or may not have been applied.
 
         Example:
             >>> alan, _ = shop.write([create({"name": "Alan"}, class_name="Person"), delete(grace.rid)])
@@ -381,26 +383,26 @@ class Database(base.DatabaseBase):
         return self._thread.run(self._async_client.write(operations, timeout=timeout))
 
     def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
-        """Change a record with a function, without losing the changes of other clients.
+        """Update a record by applying a function to it, without overwriting concurrent changes.
 
-        The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
-        record in the meantime, the client reads it again, and calls the function again. So the function must not have
-        effects of its own. Nothing is written if it returns None or leaves the fields as they are. As with `update`,
-        a vertex keeps its edges, and an edge keeps its ends.
+        The function receives the record's fields as a dict, and returns the complete set of new fields. If another
+        client changes the record in the meantime, the record is read again and the function is called again, so it must
+        not have side effects. Nothing is written if it returns None or unchanged fields. As with `update`, a vertex
+        keeps its edges, and an edge keeps its endpoints.
 
         Args:
-            rid: the record.
+            rid: the record id.
             function: for example `lambda person: {**person, "born": 1815}`.
-            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+            timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The record after the change.
 
         Raises:
             UnknownRecord: the record does not exist, or was deleted in the meantime.
-            StaleVersion: other clients have changed the record again and again, until the timeout.
-            NotApplied: nothing was written, for one of these or other reasons.
-            OutcomeUnknown: the change may or may not have been applied. It was not applied twice.
+            StaleVersion: other clients kept changing the record until the timeout expired.
+            NotApplied: nothing was written. This includes the errors above.
+            OutcomeUnknown: the change may or may not have been applied. It is never applied twice.
 
         Example:
             >>> shop.change(ada.rid, lambda person: {**person, "born": 1816})["born"]
@@ -411,25 +413,26 @@ class Database(base.DatabaseBase):
     def watch(
         self, *, after: WatchToken | str | None = None, progress: bool = False
     ) -> Generator[WatchEvent, None, None]:
-        """Yield the committed transactions of a database: in order, each once, and none is left out.
+        """Yield the database's committed transactions in order, without gaps or duplicates.
 
-        The change log must be on. If a node fails, the watch continues on another one. To follow a database from a
-        known state, scan it, and pass `watch_token` of the scan as `after`. Repeat both if an event has `rescan`.
+        The change log must be enabled. If a node fails, the watch continues on another node. To follow a database from
+        a known state, scan it and pass the scan's `watch_token` as `after`. Repeat both steps if an event has `rescan`
+        set.
 
         Args:
-            after: the `token` of an event, or its text. The default is the moment at which the iteration begins.
-            progress: also yield an event at the start, and about each second without changes. Store its token, so that
-                the token of a quiet database does not become too old.
+            after: the `token` of an event, or its string form. By default, the watch starts when the iteration starts.
+            progress: also yield an event at the start, and about once per second while there are no changes. Save its
+                token, so that your position does not expire while the database is idle.
 
         Yields:
             One event for each transaction or schema change. The iteration waits for the next event.
 
         Raises:
-            ChangeLogOff: no policy has turned the change log on.
+            ChangeLogOff: no policy has enabled the change log.
             ChangesTrimmed: the changes after the token are no longer in the change log.
             ClusterReplaced: a standby was promoted. Scan again, because the token is not valid on the new primary.
             WrongCluster: the token is from another cluster, for example from before a restore.
-            UnknownDatabase: no database has the name, and all its changes were yielded.
+            UnknownDatabase: the database does not exist. If it was dropped, all of its changes are yielded first.
 
         Example:
             >>> token = next(shop.watch(progress=True)).token
@@ -450,28 +453,28 @@ class Database(base.DatabaseBase):
     ) -> Iterator[Row]:
         """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows.
 
-        All rows come from one consistent state. The query runs in this process while you iterate, so the iteration
-        raises most errors. With AsyncDatabase, use `async for`, without `await`.
+        All rows come from one consistent state. The query runs in this process while you iterate, so most errors are
+        raised during iteration. With AsyncDatabase, use `async for`, without `await`.
 
         Args:
-            statement: the text of the query. `SELECT FROM Person` returns whole records.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
-            timeout: seconds or a timedelta for the whole query, including the time that you spend between rows. It is
-                checked whenever the query needs the cluster. By default a query may take any time, and each of its
-                requests has the client's timeout.
-            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
-            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
+            statement: the SQL query. `SELECT FROM Person` returns whole records.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
+            timeout: the time limit for the whole query, in seconds or as a timedelta, including the time that you
+                spend between rows. It is checked whenever the query contacts the cluster. By default there is no
+                overall limit, and the client's timeout applies to each request.
+            stale: read from any serving node without a quorum check. The result may miss the latest writes.
+            min_index: with `stale`, the minimum log index that the result must reflect, such as a write's `log_index`.
 
         Returns:
             An iterator of rows, which are dicts. Use `list(rows)` for all rows, or `next(rows, None)` for the first.
 
         Raises:
-            InvalidStatement: the text is not valid SQL.
-            UnknownClass: the query names a class that does not exist.
-            DeadlineExceeded: `timeout` has expired. It is a NoAnswer if no node has answered, or a StatementTimeout.
-            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
-            NotApplied: the parameters do not fit, or the node failed after the first row. If a node fails earlier,
-                the client repeats the query on another node.
+            InvalidStatement: the statement is not valid SQL.
+            UnknownClass: the query references a class that does not exist.
+            DeadlineExceeded: the timeout expired. This is a NoAnswer if no node responded, or else a StatementTimeout.
+            EarlierWriteOpen: the call timed out waiting for the outcome of an earlier write by this client.
+            NotApplied: the parameters do not match the statement, or the node failed after the first row. If a node
+                fails earlier, the client retries the query on another node.
 
         Example:
             >>> [row["name"] for row in shop.query("SELECT FROM Person WHERE born < ?", [1900])]
@@ -491,14 +494,14 @@ class Database(base.DatabaseBase):
         """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
 
         The change is committed when the call returns. A large UPDATE or DELETE is applied in several batches, so use a
-        transaction if it must be atomic. A text that begins with BEGIN or LET is a script of several statements.
+        transaction if it must be atomic. A string that starts with BEGIN or LET is run as a multi-statement script.
 
         Args:
-            statement: the text of the statement.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
-            timeout: seconds or a timedelta for the whole statement. It is checked whenever the statement needs the
-                cluster, but does not end an index build that makes progress. By default a statement may take any time,
-                and each of its requests has the client's timeout.
+            statement: the SQL statement.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
+            timeout: the time limit for the whole statement, in seconds or as a timedelta. It is checked whenever the
+                statement contacts the cluster, but does not interrupt an index build that is making progress. By
+                default there is no overall limit, and the client's timeout applies to each request.
 
         Returns:
             The number of changed records as `count`, the new records as `records`, and the rows of RETURN as `rows`.
@@ -516,15 +519,16 @@ class Database(base.DatabaseBase):
         return super().command(statement, parameters, timeout=timeout)
 
     def transaction(self) -> Transaction:
-        """Return a transaction for a `with` block. The end of the block commits, and an exception rolls back.
+        """Return a transaction for a `with` block. It commits when the block exits, or rolls back on an exception.
 
-        A block cannot be retried. If other clients may change the same records, use `run_transaction`.
+        A `with` block cannot retry after a conflict. Use `run_transaction` if others may change the same records.
 
         Returns:
             The transaction. It begins when the block is entered. With AsyncDatabase, use `async with`.
 
         Raises:
-            StaleVersion, UnknownRecord: at the commit, if another client has changed or deleted a changed record.
+            StaleVersion, UnknownRecord: raised on commit if another client changed or deleted a record that the
+                transaction modifies.
 
         Example:
             >>> with shop.transaction() as tx:
@@ -534,15 +538,15 @@ class Database(base.DatabaseBase):
         return super().transaction()
 
     def run_transaction(self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
-        """Call a function in a transaction, commit, and start again if the transaction conflicts with another one.
+        """Call a function in a transaction and commit it, retrying if it conflicts with another transaction.
 
-        The function may run several times, so it should have no effects outside the transaction. It is run again if
-        another client has changed its records before the commit, or if the transaction's node has failed. Any other
-        exception rolls back and propagates, including StaleVersion for an `expected_version` that is already outdated.
+        The function may run several times, so it should have no side effects outside the transaction. It is retried if
+        another client changes its records before the commit, or if the transaction's node fails. Any other exception
+        rolls back and propagates, including StaleVersion for an `expected_version` that is already outdated.
 
         Args:
             function: takes the transaction as its only argument. With AsyncDatabase, it is an `async def` function.
-            timeout: seconds or a timedelta after which no new attempt starts (default: the client's timeout).
+            timeout: how long to keep retrying, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The result of the function. Temporary ids of new records are replaced by their final ids, also inside
@@ -550,7 +554,7 @@ class Database(base.DatabaseBase):
             objects stay temporary, so build such objects after this call.
 
         Raises:
-            StaleVersion, UnknownRecord, TransactionAborted: the conflicts lasted until the timeout.
+            StaleVersion, UnknownRecord, TransactionAborted: the transaction kept conflicting until the timeout expired.
             DuplicateKey, ConstraintViolated: the commit was refused, and nothing was changed.
             OutcomeUnknown: the commit may or may not have been applied. It is never applied twice.
 
@@ -569,7 +573,7 @@ class Database(base.DatabaseBase):
         """Read the schema of the database.
 
         Returns:
-            Its classes and indexes by name, with the numbers of records.
+            The database's classes and indexes by name, with record counts.
 
         Raises:
             UnknownDatabase: the database does not exist.
@@ -589,17 +593,17 @@ class Database(base.DatabaseBase):
         abstract: bool = False,
         properties: Mapping[str, str] | None = None,
     ) -> None:
-        """Create a class. If the class exists with this definition, nothing changes.
+        """Create a class. Does nothing if the class already exists with the same definition.
 
         Args:
             name: the name of the new class.
-            extends: the super-class, or a list of them. "V" is the class of vertices, and "E" that of edges.
-            abstract: the class has no records of its own.
+            extends: the superclass, or a list of superclasses. Use "V" for a vertex class, and "E" for an edge class.
+            abstract: if true, the class cannot have records of its own.
             properties: the types of its properties, such as `{"name": "STRING"}`. Records may have other fields too.
 
         Raises:
-            InvalidSchemaChange: there is a different class with this name, or a super-class or type does not exist.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            InvalidSchemaChange: the class exists with a different definition, or a superclass or type does not exist.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> shop.create_class("Product", properties={"name": "STRING", "price": "DECIMAL"})
@@ -618,20 +622,20 @@ class Database(base.DatabaseBase):
         mandatory: bool = False,
         not_null: bool = False,
     ) -> None:
-        """Declare a property of a class. If the class has this property already, nothing changes.
+        """Declare a property of a class. Does nothing if the property already exists with the same definition.
 
         Args:
             class_name: the class.
-            name: the name of the property.
-            type: OrientDB's name of the type, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
-            linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP leads to.
+            name: the property name.
+            type: the OrientDB type name, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
+            linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP points to.
             mandatory: records must have the field. Existing records are not checked.
             not_null: the field must not be null.
 
         Raises:
             UnknownClass: there is no such class.
-            InvalidSchemaChange: the class has a different property with this name, or the type does not exist.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            InvalidSchemaChange: the property exists with a different definition, or the type does not exist.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> shop.create_property("Person", "email", "STRING", not_null=True)
@@ -651,23 +655,24 @@ class Database(base.DatabaseBase):
         name: str = "",
         timeout: Duration | None = None,
     ) -> str:
-        """Create an index on fields of a class and its sub-classes. If this index exists already, nothing changes.
+        """Create an index on fields of a class and its subclasses. Does nothing if the same index already exists.
 
         Args:
             class_name: the class.
             fields: the names of the fields.
-            unique: two records must not have the same key.
-            name: the name of the index (default: class and fields, such as `Person.name`).
-            timeout: seconds or a timedelta for the change, and then for any progress while the index is built.
+            unique: if true, the index rejects duplicate keys.
+            name: the index name (default: derived from the class and fields, such as `Person.name`).
+            timeout: the time limit for the schema change, in seconds or as a timedelta. It also limits how long the
+                index build may go without making progress.
 
         Returns:
             The name of the index, for `lookup`.
 
         Raises:
             UnknownClass: there is no such class.
-            DuplicateKey: the index would be unique, but two records have the same key.
-            InvalidSchemaChange: there is a different index with this name.
-            OutcomeUnknown: the answer was lost, or the index is still being built. The call can be repeated safely.
+            DuplicateKey: `unique` is set, but two existing records have the same key.
+            InvalidSchemaChange: an index with this name exists, but has a different definition.
+            OutcomeUnknown: the response was lost, or the index is still being built. It is safe to retry the call.
 
         Example:
             >>> shop.create_class("Product", properties={"sku": "STRING"})
@@ -679,17 +684,17 @@ class Database(base.DatabaseBase):
         )
 
     def drop_class(self, name: str, *, unsafe: bool = False) -> None:
-        """Remove a class with all its records and indexes. Links to these records remain.
+        """Drop a class, including its records and indexes. Links to these records are not removed.
 
         Args:
-            name: the name of the class.
-            unsafe: also drop a class that contains vertices or edges. This can leave edges with one end.
+            name: the class name.
+            unsafe: drop the class even if it contains vertices or edges. This can leave dangling edges.
 
         Raises:
             UnknownClass: there is no such class.
-            InvalidSchemaChange: the class has sub-classes.
+            InvalidSchemaChange: the class has subclasses.
             UnfitValue: the class contains vertices or edges. Delete them first.
-            OutcomeUnknown: the answer was lost. The class may be removed some seconds later.
+            OutcomeUnknown: the response was lost. The class may still be dropped a few seconds later.
 
         Example:
             >>> shop.create_class("Draft")
@@ -698,14 +703,14 @@ class Database(base.DatabaseBase):
         self._thread.run(self._async_client.drop_class(name, unsafe=unsafe))
 
     def drop_index(self, name: str) -> None:
-        """Remove an index. The records stay.
+        """Drop an index. The indexed records are not affected.
 
         Args:
-            name: the name of the index.
+            name: the index name.
 
         Raises:
             InvalidSchemaChange: there is no such index.
-            OutcomeUnknown: the answer was lost. The index may be removed some seconds later.
+            OutcomeUnknown: the response was lost. The index may still be dropped a few seconds later.
 
         Example:
             >>> shop.drop_index("Person.name")
@@ -714,16 +719,16 @@ class Database(base.DatabaseBase):
 
 
 class Admin(base.Blocking[AsyncAdmin]):
-    """Calls for operators. Use it as `AsyncClient.admin`."""
+    """Administers the nodes of a cluster. Available as `AsyncClient.admin`."""
 
     def members(self) -> models.MemberList:
-        """Return the members, the leader's id (0: unknown) and the cluster's id.
+        """Return the cluster members, the leader's node id (0 if unknown) and the cluster id.
 
         Returns:
             The list, with `members`, `leader_id` and `cluster_id`. Each member has `node_id` and `address`.
 
         Raises:
-            Unavailable: no node answers.
+            Unavailable: no node is reachable.
 
         Example:
             >>> [member.node_id for member in client.admin.members().members]
@@ -732,21 +737,21 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.members())
 
     def add_node(self, node_id: int, address: str) -> models.MemberList:
-        """Add a node, which must be started with `--join`. It gets the log, but no vote until it is promoted.
+        """Add a node as a learner, which replicates the log but does not vote until it is promoted.
 
-        If `node_id` is 0, the node has no data, and the cluster chooses a new id. The node then replaces a member that
-        has the same address and does not answer.
+        The node must be started with `--join`. For a node without data, pass 0 as `node_id` to let the cluster assign
+        a new id. The node then replaces an unreachable member that has the same address.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
             address: `host:port` of the new node.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> client.admin.add_node(4, "127.0.0.1:7").members[-1].learner
@@ -756,18 +761,18 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.add_node(node_id, address))
 
     def promote_node(self, node_id: int) -> models.MemberList:
-        """Give a node a vote after it has caught up. Nothing changes if the node votes already.
+        """Promote a learner that has caught up to a voting member. Does nothing if the node is already a voter.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode: the node is not a member.
-            MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of votes.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of voters.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> client.admin.promote_node(3).members[-1].learner
@@ -776,20 +781,22 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.promote_node(node_id))
 
     def remove_node(self, node_id: int, *, force: bool = False) -> models.MemberList:
-        """Remove a node permanently. Nothing changes if it is removed already. A leader first hands leadership over.
+        """Remove a node permanently. Does nothing if the node was already removed.
+
+        If the node is the leader, it transfers leadership first.
 
         Args:
-            node_id: the id of the node.
-            force: remove the node even if the cluster then tolerates no further failure.
+            node_id: the node id.
+            force: remove the node even if the cluster could not tolerate another failure afterwards.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode: the node was never a member.
-            MembershipChangeRefused: too few of the remaining nodes answer to form a majority. Or the node runs, and the
-                cluster could not lose another node without it; `force` removes it anyway.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            MembershipChangeRefused: too few of the remaining nodes are reachable to form a quorum. Also raised, unless
+                `force` is set, if the node is running and the cluster could not tolerate a failure without it.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> members = client.admin.add_node(5, "127.0.0.1:7")
@@ -799,28 +806,28 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.remove_node(node_id, force=force))
 
     def replace_node(self, node_id: int, address: str = "") -> models.MemberList:
-        """Remove a node that has lost its data, and add a successor at its address, or at `address`.
+        """Replace a node that lost its data with a successor that has a new node id.
 
-        `replacements` in the result has the new id. The daemon of the old node becomes the successor by itself.
+        The new id is listed in the result's `replacements`. The old node's daemon becomes the successor automatically.
 
         Args:
-            node_id: the id of the node.
-            address: `host:port` of the successor; empty: the address of the old node.
+            node_id: the node id.
+            address: `host:port` of the successor (default: the address of the old node).
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode: the node was never a member.
-            MembershipChangeRefused: the node still takes part, or too few of the other nodes answer.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            MembershipChangeRefused: the node is still active, or too few of the other nodes are reachable.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
-            A node that still works is not replaced:
+            A healthy node cannot be replaced:
 
             >>> client.admin.replace_node(client.admin.members().leader_id)
             Traceback (most recent call last):
-            quiesce.errors.MembershipChangeRefused: The members were not changed: ...
+            quiesce.errors.MembershipChangeRefused: Cannot change the cluster membership: ...
         """
         return self._thread.run(self._async_client.replace_node(node_id, address))
 
@@ -828,15 +835,15 @@ class Admin(base.Blocking[AsyncAdmin]):
         """Change the address of a node.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
             address: the new `host:port`.
 
         Returns:
-            The members after the change, as `members` returns them.
+            The updated member list, as returned by `members`.
 
         Raises:
             UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> members = client.admin.add_node(6, "127.0.0.1:7")
@@ -847,16 +854,16 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.change_node_address(node_id, address))
 
     def hold_level(self, held: bool) -> models.ClusterLevel:
-        """Hold the level of the cluster, or let it rise again. Return the level.
+        """Hold the cluster level at its current value, or release the hold.
 
         Args:
-            held: True keeps the level during an upgrade, so that the nodes can still be downgraded.
+            held: True prevents the level from rising during an upgrade, so that the nodes can still be downgraded.
 
         Returns:
             The `level`, and whether it is `held`.
 
         Raises:
-            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+            OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> client.admin.hold_level(False).held
@@ -865,11 +872,11 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.hold_level(held))
 
     def status(self, node: int | str, *, timeout: Duration | None = None) -> models.NodeStatus:
-        """Return the state of one node, given its id or its address. An address may belong to any cluster.
+        """Return the status of one node.
 
         Args:
-            node: the id of the node, or its `host:port`.
-            timeout: seconds or a timedelta (default: the timeout of the client).
+            node: the node id, or the node's `host:port`. An address may also refer to a node of another cluster.
+            timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The status, with `role` (such as `"leader"`), `serving`, `applied_index`, `disk` and `lease`.
@@ -884,16 +891,16 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.status(node, timeout=timeout))
 
     def statuses(self, *, timeout: Duration = 2.0) -> list[tuple[models.Member, models.NodeStatus | QuiesceError]]:
-        """Return each member with its state or its error, by node id.
+        """Return the status of every member, sorted by node id.
 
         Args:
-            timeout: how long each node may take to answer.
+            timeout: how long to wait for each node.
 
         Returns:
-            Pairs of a member and its status. A node that does not answer has an error in place of the status.
+            `(member, status)` pairs. If a node does not respond, its pair contains the error instead of a status.
 
         Raises:
-            Unavailable: no node answers.
+            Unavailable: no node is reachable.
 
         Example:
             >>> [(member.node_id, status.serving) for member, status in client.admin.statuses(timeout=10)]
@@ -904,21 +911,21 @@ class Admin(base.Blocking[AsyncAdmin]):
     def request_rate(
         self, node_id: int, period: Duration = 60, *, timeout: Duration | None = None
     ) -> models.RequestRate:
-        """Return the number of reads and writes that a node has served in each second of a recent period.
+        """Return the number of reads and writes that a node served in each second of a recent period.
 
-        A node remembers one hour, and nothing from before its start.
+        A node keeps these counts for one hour, and loses them when it restarts.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
             period: how far to look back.
-            timeout: seconds or a timedelta (default: the timeout of the client).
+            timeout: the time limit, in seconds or as a timedelta (default: the client's timeout).
 
         Returns:
             The lists `reads` and `writes`, with the oldest second first.
 
         Raises:
             UnknownNode: the cluster has no node with this id.
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> client.admin.request_rate(1, timedelta(minutes=1)).reads
@@ -929,22 +936,23 @@ class Admin(base.Blocking[AsyncAdmin]):
     def acquire_lease(
         self, node_id: int, owner: str, reason: str, ttl: Duration, *, keep_serving: bool = False, soft: bool = False
     ) -> models.ReplicaLease:
-        """Lease a node for at most `ttl`. It is drained, unless `keep_serving` is set.
+        """Acquire a lease on a node for at most `ttl`. The node is drained unless `keep_serving` is set.
 
         Args:
-            node_id: the id of the node.
-            owner: who holds the lease, as the status shows it.
+            node_id: the node id.
+            owner: the name of the lease holder, which is shown in the status.
             reason: why the node is leased.
-            ttl: the duration of the lease, from a second to 24 hours.
+            ttl: the lease duration, from one second to 24 hours.
             keep_serving: do not drain the node. The lease then only lets its owner use the node's checkpoint.
-            soft: clients avoid the node, but it ends no read and answers new calls, as during a backup.
+            soft: drain the node as a backup does. Clients avoid it, but it lets running reads finish and still
+                accepts new calls.
 
         Returns:
-            The lease. Its `epoch` identifies it, and `expires` is its end.
+            The lease. Its `epoch` identifies it, and `expires` is its expiry time.
 
         Raises:
             LeaseInUse, ClusterDegraded, UnknownNode: the lease was refused.
-            OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
+            OutcomeUnknown: the response was lost. If the lease was granted, it expires automatically.
 
         Example:
             >>> lease = client.admin.acquire_lease(3, "ada", "new disk", timedelta(minutes=10))
@@ -957,18 +965,18 @@ class Admin(base.Blocking[AsyncAdmin]):
         )
 
     def renew_lease(self, epoch: int, ttl: Duration, *, keep_serving: bool = False) -> models.ReplicaLease:
-        """Extend a lease to `ttl` from now. With `keep_serving` the node returns to service now.
+        """Renew a lease, so that it expires `ttl` from now.
 
         Args:
             epoch: the `epoch` of the lease.
-            ttl: the duration of the lease, from a second to 24 hours.
-            keep_serving: end the drain, but keep the lease.
+            ttl: the lease duration, from one second to 24 hours.
+            keep_serving: return the node to service immediately, but keep the lease.
 
         Returns:
-            The lease with its new end in `expires`.
+            The lease, with the new expiry time in `expires`.
 
         Raises:
-            LeaseLost: the lease has ended.
+            LeaseLost: the lease is no longer held, for example because it expired.
 
         Example:
             >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60, keep_serving=True)
@@ -979,13 +987,13 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.renew_lease(epoch, ttl, keep_serving=keep_serving))
 
     def release_lease(self, epoch: int) -> None:
-        """Release a lease. This is no error if the lease has ended.
+        """Release a lease. Does nothing if the lease has already expired or been released.
 
         Args:
             epoch: the `epoch` of the lease.
 
         Raises:
-            NotAllowed: the caller lacks the right for this call.
+            NotAllowed: the caller does not have the required right.
 
         Example:
             >>> lease = client.admin.acquire_lease(3, "ada", "inspection", 60, keep_serving=True)
@@ -994,13 +1002,13 @@ class Admin(base.Blocking[AsyncAdmin]):
         self._thread.run(self._async_client.release_lease(epoch))
 
     def release_space(self, node_id: int) -> models.ReleaseSpaceResponse:
-        """End the views and remove the checkpoints that hold disk space on a node. Return their numbers.
+        """Free disk space on a node by closing its views and removing its checkpoints.
 
         Args:
-            node_id: the id of the node.
+            node_id: the node id.
 
         Returns:
-            The numbers of `views` and `checkpoints`.
+            The number of `views` closed and the number of `checkpoints` removed.
 
         Raises:
             UnknownNode: the cluster has no node with this id.
@@ -1012,10 +1020,10 @@ class Admin(base.Blocking[AsyncAdmin]):
         return self._thread.run(self._async_client.release_space(node_id))
 
     def transfer_leadership(self, to_node_id: int = 0) -> int:
-        """Make another node the leader, and return its id. With 0 it is the most up-to-date follower.
+        """Transfer leadership to another node.
 
         Args:
-            to_node_id: the id of the node that should lead.
+            to_node_id: the node that should become the leader (default: the most up-to-date follower).
 
         Returns:
             The id of the new leader.
@@ -1031,7 +1039,7 @@ class Admin(base.Blocking[AsyncAdmin]):
 
 
 class Users(base.Blocking[AsyncUsers]):
-    """Log-in, users and tokens. Use it as `AsyncClient.users`.
+    """Logs in, and manages users and tokens. Available as `AsyncClient.users`.
 
     Without TLS, a method that would send a password or a token raises SecretWithoutTls.
     """
@@ -1040,15 +1048,16 @@ class Users(base.Blocking[AsyncUsers]):
         """Exchange a password for a token, which is valid for a week.
 
         Args:
-            name: the name of the user.
+            name: the user name.
             password: the user's password.
 
         Returns:
-            The secret in `token`, for the argument `token` of a client, and its `info` with `id` and `expires`.
+            The new token. Pass its `token` field as the `token` argument of a client. Its `info` field contains `id`
+            and `expires`.
 
         Raises:
-            LogInFailed: the user does not exist, is locked, or has another password.
-            TooManyLogIns: there were too many attempts.
+            LogInFailed: the password is wrong, or the user does not exist or is locked.
+            TooManyLogIns: there were too many login attempts.
 
         Example:
             >>> user = client.users.create("ada", password="correct horse", roles=["reader"])
@@ -1058,13 +1067,12 @@ class Users(base.Blocking[AsyncUsers]):
         return self._thread.run(self._async_client.log_in(name, password))
 
     def who_am_i(self, token: str = "", *, confirmed: bool = False) -> models.User:
-        """Return the user of a token (default: of the caller). Only coordinators may ask for other tokens.
-
-        With `confirmed`, a node that has been cut off for ten seconds does not answer for such a token.
+        """Return the user who owns a token. By default, this is the caller.
 
         Args:
-            token: the token to look up; empty: the caller's.
-            confirmed: refuse an answer that may be outdated.
+            token: the token to look up (default: the caller's). Only coordinators may look up other tokens.
+            confirmed: when looking up another token, reject results that may be stale. A node that has been cut off
+                from the cluster for ten seconds then refuses the request.
 
         Returns:
             The user, with `name`, `roles` and `databases`.
@@ -1086,8 +1094,8 @@ class Users(base.Blocking[AsyncUsers]):
         """Create a user.
 
         Args:
-            name: the name, of letters, digits and the characters . _ - @
-            password: at least 8 characters. Without one, the user needs a token.
+            name: the user name, consisting of letters, digits and the characters . _ - @
+            password: at least 8 characters. A user without a password can only authenticate with a token.
             roles: any of `"reader"`, `"writer"`, `"developer"`, `"monitor"`, `"backup"`, `"operator"`, `"admin"`,
                 `"purger"` and `"auditor"`.
             databases: the databases that the user may use (default: all).
@@ -1096,7 +1104,7 @@ class Users(base.Blocking[AsyncUsers]):
             The new user.
 
         Raises:
-            UserExists: there is a user with this name.
+            UserExists: a user with this name already exists.
 
         Example:
             >>> client.users.create("web", roles=["writer"], databases=["shop"]).roles
@@ -1112,16 +1120,16 @@ class Users(base.Blocking[AsyncUsers]):
         databases: Sequence[str] | None = None,
         locked: bool | None = None,
     ) -> models.User:
-        """Change a user. Arguments that are None change nothing. The changes apply to existing tokens at once.
+        """Update a user. Arguments that are None are left unchanged. Changes apply to existing tokens immediately.
 
         Args:
-            name: the name of the user.
+            name: the user name.
             roles: the new roles, as in `create`.
-            databases: the databases that the user may use; an empty list: all.
-            locked: whether the user's password and tokens are refused.
+            databases: the databases that the user may use. An empty list allows all databases.
+            locked: whether to lock the user. The password and tokens of a locked user are rejected.
 
         Returns:
-            The changed user.
+            The updated user.
 
         Raises:
             UnknownUser: there is no such user.
@@ -1134,19 +1142,19 @@ class Users(base.Blocking[AsyncUsers]):
         return self._thread.run(self._async_client.update(name, roles=roles, databases=databases, locked=locked))
 
     def set_password(self, name: str, password: str, *, old_password: str = "") -> models.User:
-        """Change a password, and end all tokens of the user.
+        """Change a user's password and revoke all of the user's tokens.
 
         Args:
-            name: the name of the user.
-            password: the new password, of at least 8 characters.
-            old_password: the current password, which is needed to change your own.
+            name: the user name.
+            password: the new password, at least 8 characters long.
+            old_password: the current password. Required when you change your own password.
 
         Returns:
-            The changed user.
+            The updated user.
 
         Raises:
             UnknownUser: there is no such user.
-            LogInFailed: it is the caller's own password, and `old_password` is wrong.
+            LogInFailed: you are changing your own password, and `old_password` is wrong.
 
         Example:
             >>> user = client.users.create("web", roles=["writer"])
@@ -1159,7 +1167,7 @@ class Users(base.Blocking[AsyncUsers]):
         """Delete a user and its tokens.
 
         Args:
-            name: the name of the user.
+            name: the user name.
 
         Raises:
             UnknownUser: there is no such user.
@@ -1171,16 +1179,16 @@ class Users(base.Blocking[AsyncUsers]):
         self._thread.run(self._async_client.delete(name))
 
     def create_token(self, user: str, *, description: str = "", ttl: Duration | None = None) -> models.Token:
-        """Create a token for a program.
+        """Create a token with which an application can authenticate as a user.
 
         Args:
-            user: the name of the user.
+            user: the user name.
             description: what the token is for.
             ttl: the token expires after this duration (default: never).
 
         Returns:
-            The secret in `token`, for the argument `token` of a client, and its `info` with `id` and `expires`. The
-            secret cannot be read again later.
+            The new token. Pass its `token` field as the `token` argument of a client. This secret cannot be retrieved
+            again later. The `info` field contains `id` and `expires`.
 
         Raises:
             UnknownUser: there is no such user.
@@ -1195,11 +1203,11 @@ class Users(base.Blocking[AsyncUsers]):
         return self._thread.run(self._async_client.create_token(user, description=description, ttl=ttl))
 
     def revoke_tokens(self, user: str = "", token_id: str = "") -> None:
-        """End tokens.
+        """Revoke one or all of a user's tokens.
 
         Args:
-            user: the user (default: only the token of the caller ends).
-            token_id: the beginning of a token's id (default: all tokens of the user).
+            user: the user name. If omitted, only the token that the caller is using is revoked.
+            token_id: the id of the token to revoke, or a prefix of the id (default: all of the user's tokens).
 
         Raises:
             UnknownUser, UnknownToken: there is no such user or token.
@@ -1212,13 +1220,13 @@ class Users(base.Blocking[AsyncUsers]):
         self._thread.run(self._async_client.revoke_tokens(user, token_id))
 
     def list(self) -> builtins.list[models.User]:
-        """Return all users with their tokens, by name.
+        """Return all users and their tokens, sorted by user name.
 
         Returns:
             The users, each with `name`, `roles`, `databases`, `locked`, `created` and `tokens`.
 
         Raises:
-            NotAllowed: the caller lacks the right `users`.
+            NotAllowed: the caller does not have the `users` right.
 
         Example:
             >>> user = client.users.create("web", roles=["writer"])
@@ -1229,19 +1237,19 @@ class Users(base.Blocking[AsyncUsers]):
 
 
 class AuditLog(base.Blocking[AsyncAuditLog]):
-    """Who did what. Use it as `AsyncClient.audit`."""
+    """Reads and verifies the audit log, which records who did what. Available as `AsyncClient.audit`."""
 
     def list_entries(self, *, since: datetime | None = None) -> list[models.AuditEntry]:
-        """Return the entries of the audit log, the newest last. It needs the right `audit`.
+        """Return the audit log entries, oldest first. Requires the `audit` right.
 
         Args:
-            since: only the entries from this time on (default: all).
+            since: return only entries at or after this time (default: all entries).
 
         Returns:
             The entries, each with `time`, `user`, `call`, `subject` and `result`.
 
         Raises:
-            NotAllowed: the caller lacks the right `audit`.
+            NotAllowed: the caller does not have the `audit` right.
 
         Example:
             >>> entries = client.audit.list_entries(since=datetime.now(UTC) - timedelta(hours=1))
@@ -1251,13 +1259,13 @@ class AuditLog(base.Blocking[AsyncAuditLog]):
         return self._thread.run(self._async_client.list_entries(since=since))
 
     def verify(self) -> tuple[list[models.AuditEntry], list[int]]:
-        """Check that no entry is missing or changed on any node.
+        """Verify that no audit log entry was removed or modified on any node.
 
         Returns:
-            All entries, the newest of each chain last, and the ids of the nodes that did not answer.
+            A pair of lists: all entries, oldest first within each chain, and the ids of the unreachable nodes.
 
         Raises:
-            AuditLogChanged: an entry is missing or changed, or two nodes have different entries.
+            AuditLogChanged: an entry is missing or was modified, or two nodes store different entries.
 
         Example:
             >>> entries, unreachable_ids = client.audit.verify()
@@ -1268,17 +1276,17 @@ class AuditLog(base.Blocking[AsyncAuditLog]):
 
 
 class RawClient(base.RawClientBase):
-    """The calls that take or return protocol messages. Imports, exports and recoveries use them as `client.raw`.
+    """Calls that take or return protobuf messages. Imports, exports and recoveries use them through `client.raw`.
 
     This class is not part of the public API. Applications use AsyncDatabase, which is built on it.
     """
 
     def resolve_timeout(self, timeout: Duration | None) -> float:
-        """Return the seconds for a call with the argument `timeout`."""
+        """Convert a `timeout` argument to seconds. None means the client's default timeout."""
         return self._async_client.resolve_timeout(timeout)
 
     def list_databases(self, *, all: bool = False) -> list[databases_pb2.Database]:
-        """Return the databases. With `all`, include unfinished imports and the database `system`."""
+        """Return the databases. With `all`, include unfinished imports and the `system` database."""
         return self._thread.run(self._async_client.list_databases(all=all))
 
     def get_definition(self, name: str) -> databases_pb2.Database:
@@ -1288,16 +1296,16 @@ class RawClient(base.RawClientBase):
     def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> databases_pb2.Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
 
-        The database keeps `request_id` (default: a random one). A second call with the same id returns the database.
+        `request_id` is an idempotency key, random by default. A retry with the same id returns the existing database.
 
         Raises:
-            DatabaseExists: there is a database with this name.
-            OutcomeUnknown: the answer was lost. If a second call raises DatabaseExists, the first one was applied.
+            DatabaseExists: a database with this name already exists.
+            OutcomeUnknown: the response was lost. If a second call raises DatabaseExists, the first one was applied.
         """
         return self._thread.run(self._async_client.create_database(name, importing=importing, request_id=request_id))
 
     def publish_database(self, name: str, *, replaces: str = "") -> databases_pb2.Database:
-        """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
+        """Make an imported database visible. With `replaces`, it replaces that empty database and takes its name."""
         return self._thread.run(self._async_client.publish_database(name, replaces=replaces))
 
     def write(
@@ -1312,20 +1320,21 @@ class RawClient(base.RawClientBase):
         statement_continues: bool = False,
         timeout_s: float | None = None,
     ) -> WriteResult:
-        """Apply operations as `AsyncDatabase.write` does, as a part of a larger statement.
+        """Apply operations like `AsyncDatabase.write`, optionally as one part of a larger statement.
 
         Args:
-            database: the name of the database.
-            operations: 10,000 at most.
+            database: the database name.
+            operations: at most 10,000 operations.
             cluster_id: the client's `cluster_id` when the records were read. If the client has moved to a new primary
                 since then, the write fails with ClusterReplaced (default: the write follows the primary).
-            database_id: the `id` of the database whose records were read. If another database has the name now, the
-                write fails with DatabaseReplaced (default: any database of this name).
-            statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
-                from `quiesce.records.changes.generate_statement_id` (default: the write is a statement of its own).
-            undoes: for `quiesce undo`, the statements that this statement reverts. It needs the right `restore`.
-            statement_continues: the statement has further writes. A failover that loses them names the statement.
-            timeout_s: seconds for the whole call (default: the client's timeout).
+            database_id: the `id` of the database from which the records were read. If the name now refers to another
+                database, the write fails with DatabaseReplaced (default: no check).
+            statement_id: `quiesce history` and `quiesce undo` treat writes with the same id as one statement. Create it
+                with `quiesce.records.changes.generate_statement_id` (default: the write is a separate statement).
+            undoes: for `quiesce undo`, the statements that this statement reverts. Requires the `restore` right.
+            statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
+                statement as incomplete.
+            timeout_s: the time limit for the whole call (default: the client's timeout).
         """
         return self._thread.run(
             self._async_client.write(
@@ -1349,13 +1358,13 @@ class RawClient(base.RawClientBase):
         min_index: int = 0,
         timeout_s: float | None = None,
     ) -> records_pb2.GetResponse:
-        """Read records without decoding them. `AsyncDatabase.get` has the arguments."""
+        """Read records without decoding them. See `AsyncDatabase.get` for the arguments."""
         return self._thread.run(
             self._async_client.get(database, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
         )
 
     def watch(self, database: str, *, after: str | None = None) -> Generator[RawWatchEvent, None, None]:
-        """Follow the changes of a database, with reports of progress, without decoding their records."""
+        """Watch a database without decoding the changed records. Progress events are always included."""
         return self._thread.iterate(self._async_client.watch(database, after=after))
 
     def scan_packed(
@@ -1371,9 +1380,9 @@ class RawClient(base.RawClientBase):
         resume: bool = False,
         timeout_s: float | None = None,
     ) -> Generator[bytes, None, None]:
-        """Stream a scan in batches, each as a serialized ScanResponse. `AsyncDatabase.scan` has the arguments.
+        """Stream a scan as serialized ScanResponse batches. See `AsyncDatabase.scan` for the arguments.
 
-        This is for Quiesce's own readers, which handle whole batches, or create no object for each record.
+        This lets Quiesce's own tools process whole batches without creating an object for each record.
         """
         return self._thread.iterate(
             self._async_client.scan_packed(
@@ -1400,31 +1409,31 @@ class RawClient(base.RawClientBase):
     def alter_schema(
         self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
     ) -> databases_pb2.Database:
-        """Apply all changes to the schema of a database, or none, and wait until new indexes are built.
+        """Apply schema changes atomically, and wait until any new indexes are built.
 
         An index over more than 2,000 records is built after the other changes are applied. If it cannot be built, the
         other changes remain.
 
         Args:
-            name: the name of the database.
-            changes: the changes, in this order.
-            timeout_s: seconds for the changes, and then for any progress of a new index.
+            name: the database name.
+            changes: the changes to apply, in order.
+            timeout_s: the time limit for the changes, and the longest time that an index build may make no progress.
 
         Raises:
             InvalidSchemaChange, UnknownClass, DuplicateKey, ...: nothing was changed.
             FailedAfterChange: a large index was not built, and the other changes remain.
-            OutcomeUnknown: the answer was lost. The changes may be applied some seconds later.
+            OutcomeUnknown: the response was lost. The changes may still be applied a few seconds later.
         """
         return self._thread.run(self._async_client.alter_schema(name, changes, timeout_s=timeout_s))
 
     def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
-        """Apply a change of `quiesce.client.schema`, unless it is applied already."""
+        """Create a class, property or index, and succeed if it already exists with the requested definition."""
         self._thread.run(self._async_client.ensure_schema_change(database, change, timeout_s))
 
     def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
-        """Open the current state of a database for the reads of a statement."""
+        """Open a consistent view of a database for a statement, and cache its definition for later queries."""
         return super().open_view(database)
 
     def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
-        """Send the only read of a query."""
+        """Send the request of a query that needs only one read, without opening a view."""
         return self._thread.run(self._async_client.read_without_view(select_method, request, options))

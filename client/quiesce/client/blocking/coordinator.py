@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 
 
 class Coordinator(base.BlockingClient[AsyncCoordinator]):
-    """The client of one or several coordinators. It connects on first use, and finds the one that leads.
+    """A client for the coordinators of a cluster. It connects on first use and finds the leading coordinator.
 
-    Results are dicts whose keys are also attributes; `quiesce.models` lists their fields. Times are `datetime` with a
-    time zone. A duration in an argument is a `timedelta` or a number of seconds.
+    Results are dicts whose keys can also be read as attributes; `quiesce.models` lists their fields. Times are
+    timezone-aware `datetime` objects. Duration arguments accept a `timedelta` or a number of seconds.
 
     Attributes:
         backups: takes backups, and lists their jobs.
-        snapshots: lists, verifies, pins, deletes and restores the snapshots that backups have made.
+        snapshots: lists, verifies, pins, deletes and restores the snapshots that backups create.
         policies: schedules backups, with their retention rules.
         retention: previews and applies those rules.
         drills: tests that snapshots can be restored.
@@ -65,16 +65,17 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
         """Create a client.
 
         Args:
-            url: a connection URL of the coordinators, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or only their
-                addresses. The default port is 7100. The options `ca`, `token`, `insecure` and `timeout` apply.
-                A database and the other options of a client's URL are accepted, and ignored.
-            ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
-            token: the token of a user, or a function that returns the current one.
-            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
-            timeout: seconds for a call (default: 10; 60 for `snapshots` and `retention`; 120 for `snapshot_records`).
-            idle_timeout: the longest pause in a stream of answers (default: 180 s; 700 s for `orientdb_files`).
-            repository_wait: for how long a call is repeated while its repository is not available. A warning
-                is logged meanwhile. By default, the call raises RepositoryUnreachable. Jobs always wait.
+            url: a connection URL, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or just the coordinator addresses.
+                The default port is 7100. The URL options `ca`, `token`, `insecure` and `timeout` are supported.
+                A database name and the other client options are accepted but ignored.
+            ca: the path to the cluster's CA certificate, which enables TLS. See AsyncClient for the defaults.
+            token: a user's token, or a function that returns the current token.
+            insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the default credentials.
+            timeout: the time limit for a call (default: 10 s; 60 s for `snapshots` and `retention`; 120 s for
+                `snapshot_records`).
+            idle_timeout: the time limit for each response in a stream (default: 180 s; 700 s for `orientdb_files`).
+            repository_wait: how long to keep retrying a call, with logged warnings, while its repository is
+                unreachable. By default, the call raises RepositoryUnreachable. Jobs always wait.
 
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
@@ -110,16 +111,16 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
 
 
 class JobHandle(base.JobHandleBase):
-    """A backup, a recovery or a restore drill that was started. It works while its client is open.
+    """A handle to a backup, recovery or restore drill. It can be used as long as its client is open.
 
-    The job continues if you drop the handle, close the client or end your program. Only `cancel` stops it.
+    The job continues if you drop the handle, close the client or exit your program. Only `cancel` stops it.
 
     Attributes:
-        id: the id of the job, as `quiesce jobs` shows it. It is empty for a dry run.
+        id: the job id, as `quiesce jobs` shows it. It is empty for a dry run.
     """
 
     def wait(self, timeout: Duration | None = None) -> models.Job:
-        """Wait for the end of the job, and return it if it has succeeded. This survives a failover of the coordinator.
+        """Wait for the job to finish, and return it if it succeeded. The wait survives a coordinator failover.
 
         Args:
             timeout: how long to wait, in seconds or as a timedelta (default: no limit).
@@ -128,8 +129,8 @@ class JobHandle(base.JobHandleBase):
             The job, with `state`, `started`, `ended`, `snapshot_id`, and a report in `backup`, `recovery` or `drill`.
 
         Raises:
-            JobStillRunning: `timeout` has passed. The job continues, and you can wait again.
-            QuiesceError: the job has failed or was cancelled, or no coordinator answers.
+            JobStillRunning: the timeout expired. The job continues, and you can wait again.
+            QuiesceError: the job failed or was cancelled, or no coordinator is reachable.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=300)
@@ -139,15 +140,15 @@ class JobHandle(base.JobHandleBase):
         return self._thread.run(self._async_client.wait(timeout))
 
     def watch(self) -> Generator[models.JobProgress, None, None]:
-        """Yield each step of the job, with its percentage and its new events. The last message contains the job.
+        """Yield progress updates until the job finishes. The last update contains the finished job.
 
         Leaving the loop does not stop the job.
 
         Yields:
-            Updates with `step`, `events` and `progress`, which is None or has `percent` and `remaining`.
+            Updates with the current `step`, new `events`, and `progress` (None, or `percent` and `remaining`).
 
         Raises:
-            QuiesceError: as for `wait`, after the last message.
+            QuiesceError: see `wait`. The error is raised after the last update.
 
         Example:
             >>> [update.step for update in coordinator.backups.create().watch()]
@@ -156,10 +157,11 @@ class JobHandle(base.JobHandleBase):
         return self._thread.iterate(self._async_client.watch())
 
     def progress(self) -> models.JobProgress:
-        """Ask the coordinator for the current `step` of the job, its `progress` in that step, and the whole `job`.
+        """Fetch the job's current progress from the coordinator.
 
         Returns:
-            The current state. Its `progress` has `percent` and `remaining`, or is None if the step counts no work.
+            An update with the `job`, its current `step`, and the `progress` within that step. `progress` contains
+            `percent` and `remaining`, or is None if the step does not report progress.
 
         Raises:
             InvalidRequest: this is a dry run.
@@ -173,7 +175,7 @@ class JobHandle(base.JobHandleBase):
         return self._thread.run(self._async_client.progress())
 
     def cancel(self) -> models.Job:
-        """Cancel a backup or a recovery, and return the job after its end. It may have succeeded before.
+        """Cancel a backup or recovery and wait for it to stop. The job may succeed before it can be cancelled.
 
         Returns:
             The job in its final state.
@@ -189,20 +191,20 @@ class JobHandle(base.JobHandleBase):
 
 
 class Backups(base.Blocking[AsyncBackups]):
-    """A client for the backups of a coordinator."""
+    """Starts and monitors backups. Available as `AsyncCoordinator.backups`."""
 
     def watch(self, job_id: str) -> Generator[models.JobProgress, None, None]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over.
+        """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Yields:
             Updates with `step`, `progress` and `events`. The first and the last one contain the `job`.
 
         Raises:
             UnknownJob: there is no such job.
-            QuiesceError: the job has failed or was cancelled.
+            QuiesceError: the job failed or was cancelled.
 
         Example:
             >>> job = next(job for job in coordinator.backups.list() if job.state == "succeeded")
@@ -212,10 +214,10 @@ class Backups(base.Blocking[AsyncBackups]):
         return self._thread.iterate(self._async_client.watch(job_id))
 
     def cancel(self, job_id: str) -> models.Job:
-        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before.
+        """Cancel a backup or recovery and wait for it to stop. The job may succeed before it can be cancelled.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job in its final state.
@@ -234,7 +236,7 @@ class Backups(base.Blocking[AsyncBackups]):
         """Return one job with all its steps.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
@@ -264,25 +266,25 @@ class Backups(base.Blocking[AsyncBackups]):
     ) -> JobHandle:
         """Start a backup, and return as soon as the cluster has recorded the job.
 
-        The backup continues if your program ends. Call `wait` on the result to learn whether it succeeds.
+        The backup continues even if your program exits. Call `wait` on the result to find out whether it succeeded.
 
         Args:
-            repository: the target repository; empty: the main repository.
-            databases: the databases to back up; empty: all.
-            node_id: the replica to read; 0: the coordinator chooses.
-            lease: how long the replica may stay drained without a renewal (default: the coordinator's setting).
-            rate_limit: the maximum number of bytes read per second; 0: no limit.
-            cluster_id: refuse the backup if the coordinator belongs to another cluster; empty: no check.
-            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` if the cluster can spare one.
-            create_repository: create the repository even if it held snapshots of this cluster before.
-            full: read and upload all records, and share no object with other snapshots.
+            repository: the target repository (default: the main repository).
+            databases: the databases to back up (default: all).
+            node_id: the replica to read (default: the coordinator chooses).
+            lease: how long the replica stays drained if the lease is not renewed (default: the coordinator's setting).
+            rate_limit: the maximum number of bytes read per second (default: no limit).
+            cluster_id: if set, reject the backup unless the coordinator belongs to this cluster.
+            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` (only if the cluster can spare it).
+            create_repository: recreate a missing repository even if it previously held snapshots of this cluster.
+            full: read and upload all records, without reusing objects from other snapshots.
 
         Returns:
-            The handle of the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
+            A handle to the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
 
         Raises:
-            InvalidRequest, WrongCluster, LeaseInUse, ...: no job was started. Errors that the job finds, such as
-                ClusterDegraded or RepositoryUnusable, are raised by `wait`.
+            InvalidRequest, WrongCluster, LeaseInUse, ...: the job was not started. Errors that occur while it runs,
+                such as ClusterDegraded or RepositoryUnusable, are raised by `wait`.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=timedelta(minutes=5))
@@ -311,12 +313,12 @@ class Backups(base.Blocking[AsyncBackups]):
     def preview(
         self, *, databases: Sequence[str] = (), node_id: int = 0, drain: DrainMode = "auto"
     ) -> builtins.list[models.BackupCandidate]:
-        """Return the replicas in the order in which a backup would choose them now, with the reasons.
+        """Return the replicas that a backup would consider right now, in order of preference, with the reasons.
 
         Args:
-            databases: as in `create`.
-            node_id: as in `create`.
-            drain: as in `create`.
+            databases: see `create`.
+            node_id: see `create`.
+            drain: see `create`.
 
         Returns:
             One candidate for each replica, with `node_id`, `eligible` and `reason`.
@@ -331,16 +333,16 @@ class Backups(base.Blocking[AsyncBackups]):
         return self._thread.run(self._async_client.preview(databases=databases, node_id=node_id, drain=drain))
 
     def list(self, *, limit: int = 0) -> builtins.list[models.Job]:
-        """Return the jobs of this kind that the caller may see, the newest first.
+        """Return the jobs of this kind that the caller may see, newest first.
 
         Args:
-            limit: return at most this many jobs; 0: all.
+            limit: return at most this many jobs (default: all).
 
         Returns:
             The jobs, each with `id`, `state`, `started`, `ended`, `snapshot_id` and `error`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> coordinator.backups.list(limit=1)
@@ -350,7 +352,7 @@ class Backups(base.Blocking[AsyncBackups]):
 
 
 class Snapshots(base.Blocking[AsyncSnapshots]):
-    """A client for the snapshots in repositories. An empty `repository` is the main repository."""
+    """Manages the snapshots in the coordinator's repositories. Available as `AsyncCoordinator.snapshots`."""
 
     def get(
         self,
@@ -364,19 +366,20 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Return one snapshot with its manifest.
 
         Args:
-            snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-            repository: the repository; empty: the main repository.
-            source_cluster: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
-            at: return the snapshot from which this state is restored, with `point`. It is a `datetime` with a time
-                zone, or a string such as `"10 minutes ago"`.
-            with_window: also return `sole_base_end`, which says what the recovery window loses with the snapshot.
+            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster.
+            repository: the repository (default: the main repository).
+            source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+            at: return the base snapshot for restoring to this point in time, and the resolved position in `point`.
+                Pass a timezone-aware `datetime`, or a string such as `"10 minutes ago"`.
+            with_window: also return `sole_base_end`, which shows how much of the recovery window would be lost
+                without this snapshot.
 
         Returns:
             The snapshot with the fields that `list` returns, and `manifest` as a JSON string.
 
         Raises:
-            UnknownSnapshot, OutsideRecoveryWindow: there is no such snapshot, or no such target.
-            SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several lineages.
+            UnknownSnapshot, OutsideRecoveryWindow: the snapshot does not exist, or `at` is outside the recovery window.
+            SeveralClusters: `latest` is ambiguous, because the repository contains snapshots of several lineages.
 
         Example:
             >>> coordinator.snapshots.get("latest").records
@@ -398,15 +401,15 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Read and check every object of a snapshot, and return the totals.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
-            on_progress: called with each report. It runs in the event loop of the client, and must not block.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
+            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
         Returns:
-            The last report, with `pages_done` and `bytes_read`.
+            The final progress update, with `pages_done` and `bytes_read`.
 
         Raises:
-            DamagedObject: it names the first damaged object.
+            DamagedObject: the snapshot is damaged. The error identifies the first damaged object.
 
         Example:
             >>> coordinator.snapshots.verify("latest").done
@@ -428,38 +431,38 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         until: str | ChangePosition | None = None,
         on_progress: Callable[[models.RestoreProgress], object] | None = None,
     ) -> models.RestorePlan:
-        """Restore a snapshot into nodes that were started for a restore, and return the plan that was followed.
+        """Create a new cluster by restoring a snapshot onto empty nodes that are waiting for a restore.
 
-        The nodes form a new cluster. After a failure, call this again with the same arguments. The nodes keep what
-        they have downloaded, and those that have not finished join the cluster of the others.
+        If the restore fails, call this method again with the same arguments. The nodes keep the data that they already
+        downloaded, and nodes that did not finish join the cluster that the other nodes formed.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            members: the address of each new node, by its id.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            members: the addresses of the new nodes, by node id.
+            repository: the repository name (default: the main repository).
             exclude_databases: the databases to leave out.
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
-            staging: leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster.
-            standby: the new cluster follows the archive, and refuses writes.
+            staging: leave out the users, and reject nodes that trust a certificate authority of the original cluster.
+            standby: create a read-only standby that follows the archive.
             until: also restore the archived changes up to this log position. `get` with `at` returns it as
                 `point.position`.
-            on_progress: called with each report. It runs in the event loop of the client, and must not block.
+            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
         Returns:
-            The plan, which says whether the new cluster has the users of the snapshot.
+            The plan that was executed. It shows whether the new cluster includes the users from the snapshot.
 
         Raises:
-            RestoreIncomplete: only some nodes have finished. The error says whether their cluster serves.
+            RestoreIncomplete: only some of the nodes finished. The error states whether the new cluster is serving.
             RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
-            RestoreDiffers: some nodes have finished an earlier restore, with other arguments.
+            RestoreDiffers: some nodes already completed an earlier restore with different arguments.
 
         Example:
-            The nodes must be empty, so those of a running cluster are refused:
+            The nodes must be empty, so a node of a running cluster is rejected:
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
+            quiesce.errors.QuiesceError: Node 1 at ... already contains data. ...
         """
         return self._thread.run(
             self._async_client.restore(
@@ -489,31 +492,31 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         standby: bool = False,
         until: str | ChangePosition | None = None,
     ) -> models.RestorePlan:
-        """Make the checks of `restore` that read no records, and return its plan. This changes nothing.
+        """Perform a dry run of `restore`: run the checks that do not need to read records, and return the plan.
 
         Args:
-            snapshot_id: as in `restore`.
-            members: as in `restore`.
-            repository: as in `restore`.
-            exclude_databases: as in `restore`.
-            exclude_indexes: as in `restore`.
-            exclude_users: as in `restore`.
-            staging: as in `restore`.
-            standby: as in `restore`.
-            until: as in `restore`.
+            snapshot_id: see `restore`.
+            members: see `restore`.
+            repository: see `restore`.
+            exclude_databases: see `restore`.
+            exclude_indexes: see `restore`.
+            exclude_users: see `restore`.
+            staging: see `restore`.
+            standby: see `restore`.
+            until: see `restore`.
 
         Returns:
-            The plan, which says whether the new cluster would have the users of the snapshot.
+            The plan. It shows whether the new cluster would include the users from the snapshot.
 
         Raises:
-            QuiesceError: `restore` would be refused with this error.
+            QuiesceError: `restore` would fail with this error.
 
         Example:
-            The nodes must be empty, so those of a running cluster are refused:
+            The nodes must be empty, so a node of a running cluster is rejected:
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
+            quiesce.errors.QuiesceError: Node 1 at ... already contains data. ...
         """
         return self._thread.run(
             self._async_client.plan_restore(
@@ -530,17 +533,17 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         )
 
     def accept_loss(self, *, repository: str = "", dry_run: bool = False) -> models.OtherSnapshots:
-        """Accept a LineageConflict or a shortened recovery window. Return the snapshots of other lineages.
+        """Acknowledge a LineageConflict or a shortened recovery window.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
-            dry_run: only report, and change nothing.
+            repository: the repository name (default: the main repository).
+            dry_run: report the result without changing anything.
 
         Returns:
-            The `count` of those snapshots, and their `cluster_ids`.
+            The `count` of snapshots that belong to other lineages, and their `cluster_ids`.
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> coordinator.snapshots.accept_loss(dry_run=True).count
@@ -549,22 +552,22 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         return self._thread.run(self._async_client.accept_loss(repository=repository, dry_run=dry_run))
 
     def hand_over(self, source_cluster: str, *, repository: str = "", dry_run: bool = False) -> models.OtherSnapshots:
-        """Let the policies of the cluster apply their rules to the snapshots of another cluster, and return these.
+        """Place another cluster's snapshots under the retention rules of this cluster's policies.
 
         Args:
-            source_cluster: the name or the id of the other cluster.
-            repository: the name of the repository; empty: the main repository.
-            dry_run: only report, and change nothing.
+            source_cluster: the name or id of the other cluster.
+            repository: the repository name (default: the main repository).
+            dry_run: report the result without changing anything.
 
         Returns:
-            The `count` of those snapshots, and their `policies`.
+            The `count` of affected snapshots, and their `policies`.
 
         Raises:
-            UnknownSnapshot, SeveralClusters: `source_cluster` does not mean exactly one other cluster with snapshots.
-            NotAllowed: a snapshot is outside the lineage of this cluster, and the caller lacks the right `purge`.
+            UnknownSnapshot, SeveralClusters: `source_cluster` does not match exactly one other cluster with snapshots.
+            NotAllowed: a snapshot belongs to another lineage, and the caller does not have the `purge` right.
 
         Example:
-            This repository has no snapshots of another cluster:
+            The call fails if the repository contains no snapshots of that cluster:
 
             >>> coordinator.snapshots.hand_over("old-production", dry_run=True)
             Traceback (most recent call last):
@@ -573,11 +576,11 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         return self._thread.run(self._async_client.hand_over(source_cluster, repository=repository, dry_run=dry_run))
 
     def explain(self, snapshot_id: str, *, repository: str = "") -> models.SnapshotExplanation:
-        """Return why a snapshot is kept or will be removed.
+        """Explain why retention keeps a snapshot, or will remove it.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The snapshot's `policy`, and the `decision` with `keep` and `reasons`.
@@ -592,18 +595,18 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         return self._thread.run(self._async_client.explain(snapshot_id, repository=repository))
 
     def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> None:
-        """Remove a snapshot.
+        """Delete a snapshot.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
-            force: also delete the last snapshot of a cluster or a policy.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
+            force: delete the snapshot even if it is the last one of its cluster or policy.
 
         Raises:
             UnknownSnapshot: no snapshot has this id.
             SnapshotPinned: the snapshot is pinned, or is being read.
             LastSnapshot: it is the last undamaged snapshot of its cluster or its policy, and `force` is not set.
-            NotAllowed: the deletion needs `force`, and the caller lacks the right `purge`.
+            NotAllowed: the deletion needs `force`, and the caller does not have the `purge` right.
 
         Example:
             >>> job = coordinator.backups.create(databases=["shop"]).wait()
@@ -615,10 +618,10 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Protect a snapshot from removal until it is unpinned, and return its id.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            reason: why the snapshot must stay. Lists show it as `pinned`.
-            by: who asks for the pin.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            reason: why the snapshot must be kept. Snapshot lists show this in the `pinned` field.
+            by: who is requesting the pin.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The id of the snapshot.
@@ -634,17 +637,17 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         return self._thread.run(self._async_client.pin(snapshot_id, reason, by=by, repository=repository))
 
     def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
-        """Remove the pins that `pin` has added to a snapshot, and return their number. Needs the right `purge`.
+        """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The number of removed pins.
 
         Raises:
-            NotAllowed: the caller lacks the right `purge`.
+            NotAllowed: the caller does not have the `purge` right.
 
         Example:
             >>> snapshot_id = coordinator.snapshots.pin("latest", "before the upgrade")
@@ -656,17 +659,17 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
     def list_repositories(
         self, repository: str = "", *, measure: bool = False
     ) -> builtins.list[models.RepositoryStatus]:
-        """Return the expected and the actual protection of one repository of the coordinator; empty: of all.
+        """List the coordinator's repositories, with their expected and actual protection (encryption and locking).
 
         Args:
-            repository: the name of one repository; empty: all.
+            repository: list only this repository (default: all repositories).
             measure: also count the stored bytes.
 
         Returns:
             The repositories, each with `name`, `address`, `expected` and `actual`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> [repository.name for repository in coordinator.snapshots.list_repositories()]
@@ -675,11 +678,11 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         return self._thread.run(self._async_client.list_repositories(repository, measure=measure))
 
     def accept_repository(self, repository: str, actual: models.RepositoryProtection) -> models.RepositoryStatus:
-        """Make the cluster remember a changed repository. `actual` comes from `list_repositories`.
+        """Accept a change to a repository's identity or protection, so that the cluster expects it from now on.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
-            actual: the protection that you have checked and accept.
+            repository: the repository name (default: the main repository).
+            actual: the protection that you reviewed and accept, as reported by `list_repositories`.
 
         Returns:
             The new status of the repository.
@@ -698,14 +701,14 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """Return the snapshots in a repository.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`, `verified`
             (a time or None) and `pinned` (the reason, or empty).
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> newest = max(coordinator.snapshots.list(), key=lambda snapshot: snapshot.started)
@@ -716,16 +719,16 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
 
 class SnapshotRecords(base.SnapshotRecordsBase):
-    """A client for the records in snapshots. An empty `repository` is the main repository."""
+    """Queries snapshots and the history of changes. Available as `AsyncCoordinator.snapshot_records`."""
 
     def list_repositories(self) -> builtins.list[str]:
         """Return the names of the coordinator's repositories.
 
         Returns:
-            The names that the argument `repository` accepts.
+            The valid values for `repository` arguments.
 
         Raises:
-            NotAllowed: the caller lacks the right `read`.
+            NotAllowed: the caller does not have the `read` right.
 
         Example:
             >>> coordinator.snapshot_records.list_repositories()
@@ -745,20 +748,22 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 
         Args:
-            snapshot_id: the id, or `latest` for the newest snapshot of all databases. Later backups change nothing.
+            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases. `latest` is
+                resolved once, so later backups do not affect the result.
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
-            source_cluster: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
-            at: with `latest`, open this state, which needs continuous backup. It is a `datetime` with a time zone, or a
-                string such as `"10 minutes ago"`.
+            source_cluster: the name or id of the snapshot's cluster. With `latest`, it defaults to this cluster.
+            at: with `latest`, the point in time to open: a timezone-aware `datetime`, or a string such as
+                `"10 minutes ago"`. Requires continuous backup.
 
         Returns:
-            A read-only database, whose method `query` runs SQL.
+            A read-only database. Use its `query` method to run SQL.
 
         Raises:
-            OutsideRecoveryWindow: the archive does not have the target.
-            UnknownSnapshot, UnknownDatabase: there is no such snapshot, or it lacks the database.
-            NotAllowed: the user lacks `read` in the database, or `restore` for a snapshot of another cluster.
+            OutsideRecoveryWindow: the archive does not cover the requested point in time.
+            UnknownSnapshot, UnknownDatabase: the snapshot does not exist, or does not contain the database.
+            NotAllowed: the user needs the `read` right on the database, or the `restore` right to open a snapshot of
+                another cluster.
 
         Example:
             >>> earlier = coordinator.snapshot_records.open("latest", "shop")
@@ -780,26 +785,26 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         limit: int = 0,
         repository: str = "",
     ) -> models.GetHistoryResponse:
-        """Return the statements that have changed a database, newest first. It needs continuous backup.
+        """Return the statements that changed a database, newest first. Requires continuous backup.
 
         Args:
             database: the name that the database had at the time.
-            record: return the versions of this record, and no statements.
-            since: only from this time on.
-            until: only up to this time.
-            user: only what this user has written.
-            class_name: only statements that have changed records of this class.
-            min_records: only statements that have changed at least so many records.
-            limit: return at most this many (default: 20). `more` in the result says whether there are earlier ones.
+            record: return the versions of this record instead of statements.
+            since: include only changes since this time.
+            until: include only changes up to this time.
+            user: include only changes made by this user.
+            class_name: include only statements that changed records of this class.
+            min_records: include only statements that changed at least this many records.
+            limit: the maximum number of results (default: 20). The result's `more` field is true if older ones exist.
             repository: the name of the repository in the coordinator's configuration.
 
         Returns:
-            The history. Each of its `statements` has `id`, `user`, `first_time`, `description`, and the numbers of
-            `created`, `updated` and `deleted` records. With `record`, it has `versions` instead.
+            The history. Each of its `statements` contains `id`, `user`, `first_time`, `description`, and counts of
+            `created`, `updated` and `deleted` records. With `record`, the history contains `versions` instead.
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
-            HistoryTimeout: the search takes too long.
+            HistoryTimeout: the search timed out.
 
         Example:
             >>> history = coordinator.snapshot_records.get_history("shop", since=datetime.now(UTC) - timedelta(hours=1))
@@ -824,13 +829,13 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         """Return the snapshots of this cluster, newest first, with the databases that the user may read.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The snapshots, each with `id`, `databases` and `log_position`.
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> coordinator.snapshot_records.list()[0].databases
@@ -840,13 +845,13 @@ class SnapshotRecords(base.SnapshotRecordsBase):
 
 
 class Policies(base.Blocking[AsyncPolicies]):
-    """A client for the policies of a coordinator. Methods raise UnknownPolicy if no policy has the given name."""
+    """Manages backup policies. Methods raise UnknownPolicy if there is no policy with the given name."""
 
     def create(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
-        """Create a policy, which takes backups on a schedule. It needs `cron` or `every`.
+        """Create a policy, which takes backups on a schedule. Either `cron` or `every` is required.
 
-        A snapshot stays if any of the `keep_` rules keeps it. Without such a rule, all snapshots stay. Durations are
-        seconds or `timedelta`.
+        A snapshot is kept if it matches any of the `keep_` rules. Without any such rule, all snapshots are kept.
+        Durations are given in seconds or as a `timedelta`.
 
         Args:
             name: the name of the policy: 1 to 64 letters, digits, `_` and `-`.
@@ -856,32 +861,34 @@ class Policies(base.Blocking[AsyncPolicies]):
             cron: the schedule as a cron expression, such as `"30 2 * * *"` or `"@daily"`.
             every: the schedule as an interval of at least a minute.
             zone: the time zone of `cron` and of the retention rules, such as `"Europe/Berlin"` (default: UTC).
-            keep_last: keep this many of the newest snapshots.
-            keep_daily: keep the last snapshot of each of this many days. `keep_hourly`, `keep_weekly`, `keep_monthly`
-                and `keep_yearly` work likewise.
-            keep_within: keep all snapshots that are younger than this duration.
-            keep_at_least: the other rules never leave fewer snapshots than this (default: 1).
-            continuous: archive all changes, so that each second of this duration can be recovered. Only one policy of a
+            keep_last: keep the N most recent snapshots.
+            keep_daily: keep the last snapshot of each day, for N days. `keep_hourly`, `keep_weekly`, `keep_monthly`
+                and `keep_yearly` work the same way.
+            keep_within: keep all snapshots that are newer than this duration.
+            keep_at_least: always keep at least N snapshots, regardless of the other rules (default: 1).
+            continuous: archive all changes, to allow point-in-time recovery this far back. Only one policy per
                 cluster can have this setting.
             databases: the names of the databases to back up (default: all).
-            repository: the name of the repository (default: the main repository).
-            copy_to: the names of other repositories that get copies of the snapshots.
+            repository: the repository name (default: the main repository).
+            copy_to: the names of other repositories to copy the snapshots to.
             drill_cron: the schedule of restore drills. `drill_every` takes an interval instead.
-            assertions: pairs of a database and a query that must be true in each restore drill.
-            jitter: spread policies with the same schedule over this duration.
-            overlap: if the previous backup still runs: `"skip"` the new one (default), `"wait"`, or `"cancel"` the old.
-            missed: for backups that were due while no coordinator ran: `"run once"` (default) or `"skip"`.
-            retries: how often a failed backup is retried (default: 3).
-            retry_pause: the pause before the first retry, which then doubles (default: a minute).
+            assertions: `(database, query)` pairs. Each query must evaluate to true in every restore drill.
+            jitter: spread the start times of policies with the same schedule over this duration.
+            overlap: what to do if the previous backup is still running: `"skip"` the new backup (default), `"wait"`,
+                or `"cancel"` the previous backup.
+            missed: what to do about backups that were due while no coordinator was running: `"run once"` (default) or
+                `"skip"`.
+            retries: how many times to retry a failed backup (default: 3).
+            retry_pause: the delay before the first retry, which doubles with each retry (default: one minute).
             rate_limit: the maximum number of bytes read per second (default: no limit).
-            drain: as in `backups.create`.
-            lease: as in `backups.create`.
+            drain: see `backups.create`.
+            lease: see `backups.create`.
 
         Returns:
-            The policy, as `get` returns it. Its `warnings` name settings that may be mistakes.
+            The policy, as returned by `get`. Its `warnings` point out settings that may be mistakes.
 
         Raises:
-            PolicyExists: a policy with this name exists.
+            PolicyExists: a policy with this name already exists.
             InvalidRequest: a setting is invalid.
             UnknownDatabase: a database does not exist.
 
@@ -893,16 +900,16 @@ class Policies(base.Blocking[AsyncPolicies]):
         return self._thread.run(self._async_client.create(name, **settings))
 
     def update(self, name: str, *, paused: bool | None = None, **settings: Unpack[PolicySettings]) -> models.Policy:
-        """Change some settings of a policy, or pause or resume it. The other settings and the event log stay.
+        """Update, pause or resume a policy. The event log and any settings that you omit are left unchanged.
 
         Args:
-            name: the name of the policy.
-            paused: True stops the schedule, and False starts it again. A running backup continues.
+            name: the policy name.
+            paused: True pauses the schedule, and False resumes it. A running backup is not interrupted.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
         Returns:
-            The changed policy.
+            The updated policy.
 
         Raises:
             InvalidRequest: a setting is invalid.
@@ -922,7 +929,7 @@ class Policies(base.Blocking[AsyncPolicies]):
         """Return one policy.
 
         Args:
-            name: the name of the policy.
+            name: the policy name.
 
         Returns:
             The policy with its settings, such as `name`, `schedule` and `retention`, and its state, such as `paused`,
@@ -938,14 +945,14 @@ class Policies(base.Blocking[AsyncPolicies]):
         return self._thread.run(self._async_client.get(name))
 
     def run(self, name: str) -> models.Policy:
-        """Start a run now, or after the current run has ended.
+        """Run a policy's backup now, or as soon as its current run finishes.
 
         Args:
-            name: the name of the policy.
+            name: the policy name.
 
         Returns:
-            The policy, not a job: this call does not wait until the backup starts. `get` shows `running` until the run
-            has ended. To take a backup and wait for it, `backups.create` is simpler.
+            The policy rather than a job, because this call does not wait for the backup to start. Poll `get` until
+            `running` is false. To take a backup and wait for it, `backups.create` is simpler.
 
         Raises:
             UnknownPolicy: there is no such policy.
@@ -962,10 +969,10 @@ class Policies(base.Blocking[AsyncPolicies]):
         return self._thread.run(self._async_client.run(name))
 
     def delete(self, name: str) -> None:
-        """Delete a policy. Its snapshots stay.
+        """Delete a policy. Its snapshots are kept.
 
         Args:
-            name: the name of the policy.
+            name: the policy name.
 
         Raises:
             UnknownPolicy: there is no such policy.
@@ -979,12 +986,12 @@ class Policies(base.Blocking[AsyncPolicies]):
     def list_next_runs(
         self, name: str = "", *, count: int = 10, since: datetime | None = None
     ) -> builtins.list[models.NextRun]:
-        """Return the times of the next runs, the earliest first.
+        """Return the upcoming scheduled runs, earliest first.
 
         Args:
-            name: the name of one policy; empty: all.
+            name: list only the runs of this policy (default: all policies).
             count: the maximum number of runs.
-            since: begin with the runs that were due after this time (default: now).
+            since: list the runs that are due after this time (default: now).
 
         Returns:
             The runs, each with the name of its `policy` and its time `at`.
@@ -1003,10 +1010,10 @@ class Policies(base.Blocking[AsyncPolicies]):
         """Return all policies, ordered by name, without their event logs.
 
         Returns:
-            The policies, as `get` returns them.
+            The policies, as returned by `get`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> [policy.name for policy in coordinator.policies.list()]
@@ -1016,16 +1023,16 @@ class Policies(base.Blocking[AsyncPolicies]):
 
 
 class Standby(base.Blocking[AsyncStandby]):
-    """A client for switchover and failover. After any error, a call can be repeated."""
+    """Performs switchovers and failovers. Every call is safe to retry after an error."""
 
     def expect(self, count: int = 1) -> None:
-        """Declare on the primary how many standbys must report to it. 0 ends the reports and their alarms.
+        """Set the number of standbys that are expected to report to this primary.
 
         Args:
-            count: the number of standbys.
+            count: the number of standbys. 0 turns off the reports and the related alarms.
 
         Raises:
-            NotAllowed: the caller lacks the right for this call.
+            NotAllowed: the caller does not have the required right.
 
         Example:
             >>> coordinator.standby.expect(0)
@@ -1035,19 +1042,19 @@ class Standby(base.Blocking[AsyncStandby]):
     def demote(
         self, *, force: bool = False, wait: Duration = 60.0, on_warning: Callable[[str], object] = _log.warning
     ) -> str:
-        """Wait until a standby has caught up, make the primary refuse writes, and return the token for `promote`.
+        """Start a switchover: wait for a standby to catch up, then make the primary read-only.
 
         Args:
-            force: stop the writes without that check.
-            wait: the maximum time for the check, during which writes continue.
-            on_warning: gets a sentence for each standby that is not ready, or if none could be checked.
+            force: stop accepting writes without waiting for a standby.
+            wait: how long to wait for a standby to catch up. The primary keeps accepting writes in the meantime.
+            on_warning: called with a message for each standby that is not ready, or if no standby could be checked.
 
         Returns:
-            The token that lets the standby check that it has all writes.
+            The token to pass to `promote`. The standby uses it to verify that it has applied every write.
 
         Raises:
-            SwitchoverNotReady: no standby has caught up. If none is declared: a repository lacks changes.
-            RoleChangeRefused: the cluster is a standby, or has no continuous backup.
+            SwitchoverNotReady: no standby caught up in time or, if none is expected, a repository is missing changes.
+            RoleChangeRefused: the cluster is a standby, or continuous backup is not enabled.
 
         Example:
             This cluster has no standby, so the example cancels the switchover:
@@ -1065,7 +1072,7 @@ class Standby(base.Blocking[AsyncStandby]):
             force: accept writes even if a standby was promoted. The two clusters then diverge.
 
         Returns:
-            The state of the replication, with the cluster's `role`.
+            The replication status, including the cluster's `role`.
 
         Raises:
             StandbyWasPromoted: a standby has taken over, and `force` is not set.
@@ -1087,30 +1094,30 @@ class Standby(base.Blocking[AsyncStandby]):
         dry_run: bool = False,
         wait: Duration = 60.0,
     ) -> models.PromoteResponse:
-        """Make a standby accept writes.
+        """Promote a standby to primary, so that it accepts writes.
 
         Args:
-            after: for a switchover, the token of `demote`.
-            force: for a failover. Writes that are in no readable repository are lost.
-            without_catch_up: with `force`, also give up the changes that the standby has not applied.
+            after: perform a switchover, using the token that `demote` returned.
+            force: perform a failover. Writes that did not reach a repository that the standby can read are lost.
+            without_catch_up: with `force`, also discard the archived changes that the standby has not applied yet.
             allow_obsolete: with `force`, promote even if another cluster has replaced the primary.
-            dry_run: with `force`, only look into the repositories, and return the `warnings`.
-            wait: the maximum time to catch up.
+            dry_run: with `force`, only inspect the repositories and return the `warnings`.
+            wait: how long to wait for the standby to catch up.
 
         Returns:
             The new state in `replication`, with `warnings` and the names of the `paused_policies`.
 
         Raises:
             StandbyObsolete: another standby was promoted, or the primary was restored.
-            StandbyNotReady: it has not caught up, or cannot read the end of the archive.
-            RoleChangeRefused, StandbyWasPromoted: the token is wrong or cancelled, or another standby has used it.
+            StandbyNotReady: the standby has not caught up, or cannot read the end of the archive.
+            RoleChangeRefused, StandbyWasPromoted: the token is invalid, was cancelled, or was used by another standby.
 
         Example:
-            Call this on the coordinator of the standby. A primary refuses it:
+            Call this on the standby's coordinator. On a primary, it fails:
 
             >>> coordinator.standby.promote(force=True)
             Traceback (most recent call last):
-            quiesce.errors.RoleChangeRefused: The role of the cluster was not changed: this cluster is no standby. ...
+            quiesce.errors.RoleChangeRefused: Cannot change the cluster's role: this cluster is not a standby. ...
         """
         return self._thread.run(
             self._async_client.promote(
@@ -1125,20 +1132,20 @@ class Standby(base.Blocking[AsyncStandby]):
 
 
 class Drills(base.Blocking[AsyncDrills]):
-    """A client for the restore drills of a coordinator."""
+    """Starts and monitors restore drills. Available as `AsyncCoordinator.drills`."""
 
     def watch(self, job_id: str) -> Generator[models.JobProgress, None, None]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over.
+        """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Yields:
             Updates with `step`, `progress` and `events`. The first and the last one contain the `job`.
 
         Raises:
             UnknownJob: there is no such job.
-            QuiesceError: the job has failed or was cancelled.
+            QuiesceError: the job failed or was cancelled.
 
         Example:
             >>> job = next(job for job in coordinator.backups.list() if job.state == "succeeded")
@@ -1148,10 +1155,10 @@ class Drills(base.Blocking[AsyncDrills]):
         return self._thread.iterate(self._async_client.watch(job_id))
 
     def cancel(self, job_id: str) -> models.Job:
-        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before.
+        """Cancel a backup or recovery and wait for it to stop. The job may succeed before it can be cancelled.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job in its final state.
@@ -1170,7 +1177,7 @@ class Drills(base.Blocking[AsyncDrills]):
         """Return one job with all its steps.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
@@ -1193,17 +1200,17 @@ class Drills(base.Blocking[AsyncDrills]):
         policy: str = "",
         assertions: Sequence[tuple[str, str]] = (),
     ) -> JobHandle:
-        """Start a restore drill, and return as soon as the cluster has recorded the job. `wait` gives its result.
+        """Start a restore drill, and return as soon as the cluster has recorded the job.
 
         Args:
-            snapshot_id: the snapshot to restore; empty: the newest.
-            repository: the repository of the snapshot; empty: the main repository.
+            snapshot_id: the snapshot to restore (default: the newest).
+            repository: the repository of the snapshot (default: the main repository).
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
-            assertions: pairs of a database and a query that must be true in the restored data. Each needs the right
-                `read` in its database.
+            assertions: `(database, query)` pairs. Each query must evaluate to true on the restored data, and requires
+                the `read` right on its database.
 
         Returns:
-            The handle of the running job. The finished job has its report in `drill`.
+            A handle to the running job. Its `wait` returns the finished job, with the report in `drill`.
 
         Raises:
             DrillRunning, NoSpaceForDrill, UnknownSnapshot, UnknownPolicy: the drill was refused.
@@ -1222,16 +1229,16 @@ class Drills(base.Blocking[AsyncDrills]):
         )
 
     def list(self, *, limit: int = 0) -> builtins.list[models.Job]:
-        """Return the jobs of this kind that the caller may see, the newest first.
+        """Return the jobs of this kind that the caller may see, newest first.
 
         Args:
-            limit: return at most this many jobs; 0: all.
+            limit: return at most this many jobs (default: all).
 
         Returns:
             The jobs, each with `id`, `state`, `started`, `ended`, `snapshot_id` and `error`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> coordinator.backups.list(limit=1)
@@ -1241,20 +1248,20 @@ class Drills(base.Blocking[AsyncDrills]):
 
 
 class Recoveries(base.Blocking[AsyncRecoveries]):
-    """A client for the recoveries of a coordinator. It needs neither the credentials of a bucket nor its key."""
+    """Runs recoveries through a coordinator, so the caller needs neither bucket credentials nor the repository key."""
 
     def watch(self, job_id: str) -> Generator[models.JobProgress, None, None]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over.
+        """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Yields:
             Updates with `step`, `progress` and `events`. The first and the last one contain the `job`.
 
         Raises:
             UnknownJob: there is no such job.
-            QuiesceError: the job has failed or was cancelled.
+            QuiesceError: the job failed or was cancelled.
 
         Example:
             >>> job = next(job for job in coordinator.backups.list() if job.state == "succeeded")
@@ -1264,10 +1271,10 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         return self._thread.iterate(self._async_client.watch(job_id))
 
     def cancel(self, job_id: str) -> models.Job:
-        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before.
+        """Cancel a backup or recovery and wait for it to stop. The job may succeed before it can be cancelled.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job in its final state.
@@ -1286,7 +1293,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         """Return one job with all its steps.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
@@ -1324,39 +1331,44 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
     ) -> JobHandle:
         """Start a recovery, and return as soon as the cluster has recorded the job.
 
-        `wait` on the result returns the job with its report, or raises the error with which it has ended.
-        A dry run is no job: it has no id, and you can follow it only once, with either `watch` or `wait`.
+        By default, the whole database is recovered. Use `classes`, `records` or `where` for a partial recovery.
+
+        Call `wait` on the result to get the finished job, or the error that it failed with. A dry run does not create
+        a job: it has no id, and you can follow it only once, with either `watch` or `wait`.
 
         Args:
             snapshot_id: the snapshot, or `latest`.
             database: the name of the database in the snapshot.
-            repository: the repository of the snapshot; empty: the main repository.
-            source_cluster: name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
-            at: with `latest`, recover this state, which needs continuous backup. It is a `datetime` with a time zone,
-                or a string such as `"10 minutes ago"`.
-            upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
-            expected_cluster_id: refuse the recovery if the coordinator belongs to another cluster; empty: no check.
-            target_database: the name of the database in the cluster; empty: the same name.
-            replace: if a whole database finds its name taken, the database that has it gets another name.
-            classes: recover only the records of these classes. Without `classes`, `records` and `where`, the whole
-                database is recovered.
+            repository: the repository of the snapshot (default: the main repository).
+            source_cluster: the name or id of the cluster that `latest` refers to (default: this cluster, if the
+                repository contains snapshots of it).
+            at: with `latest`, the point in time to recover: a timezone-aware `datetime`, or a string such as
+                `"10 minutes ago"`. Requires continuous backup.
+            upload_id: recover from a file sent with `upload` instead of a repository. Also requires the `write` right.
+            expected_cluster_id: if set, reject the recovery unless the coordinator belongs to this cluster.
+            target_database: the database to recover into (default: the same name as `database`).
+            replace: when recovering a whole database, replace an existing database, which is renamed, not deleted.
+            classes: recover only the records of these classes.
             records: recover only these records.
-            where: of `classes`, only the records that meet this SQL condition in the snapshot. It needs `read`.
-            with_links: also recover missing records that the selected ones link to, up to this depth.
-            on_conflict: for selected records that differ, or that today's schema refuses: `"fail"` (default), `"skip"`
-                or `"overwrite"`.
-            allow_steps: write a part in steps if other clients keep changing the records of its atomic write.
-            dry_run: change nothing. Callers with the right `read` get each change of a part from `watch`.
-            change_limit: in a dry run, report only about this number of changes; 0: all.
+            where: recover only the records of `classes` that match this SQL condition in the snapshot. Requires the
+                `read` right.
+            with_links: also recover missing records that the selected records link to, up to this depth.
+            on_conflict: what to do with selected records that differ from their current version or violate the current
+                schema: `"fail"` (default), `"skip"` or `"overwrite"`.
+            allow_steps: let a partial recovery write in several steps instead of atomically, if other clients keep
+                changing the affected records.
+            dry_run: do not change anything. For a partial recovery, `watch` reports each planned change to callers
+                with the `read` right.
+            change_limit: the approximate maximum number of changes that a dry run reports (default: no limit).
 
         Returns:
-            The handle of the running job. The finished job has its report in `recovery.report`.
+            A handle to the running job. The finished job contains its report in `recovery.report`.
 
         Raises:
-            UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
-            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a part was refused.
-            DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
-            RecoveryUnfinished, FailedAfterChange: a part has ended early, and some of its records may be written.
+            UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: the job was rejected.
+            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a partial recovery was rejected.
+            DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: the job stopped without changing anything.
+            RecoveryUnfinished, FailedAfterChange: a partial recovery stopped early, and may have written some records.
 
         Example:
             >>> before = datetime.now(UTC)
@@ -1403,29 +1415,29 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> JobHandle:
-        """Start the undo of statements or transactions of one database. `run` describes the result.
+        """Start a job that undoes statements or transactions in one database. See `run` for how to follow the job.
 
         Args:
-            *statements: their ids from `snapshot_records.get_history`.
-            since: without ids, undo all statements of `user` or `database` from this time on.
-            until: the end of that period. The default is now, which needs `user`.
-            database: look only in this database.
-            user: look only at the statements of this user.
-            repository: the repository of the archive; empty: the main repository.
-            on_conflict: for later changes and deletions, taken keys and constraints: `"fail"` (default), `"skip"` or
-                `"overwrite"`.
-            allow_steps: as in `run`.
-            dry_run: as in `run`.
-            change_limit: as in `run`.
+            *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
+            since: if no ids are given, undo all statements by `user` or in `database` since this time.
+            until: the end of that period. It defaults to now, in which case `user` is required.
+            database: consider only statements in this database.
+            user: consider only statements by this user.
+            repository: the repository that contains the archive (default: the main repository).
+            on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
+                or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
+            allow_steps: see `run`.
+            dry_run: see `run`.
+            change_limit: see `run`.
 
         Returns:
-            The handle of the running job.
+            A handle to the running job.
 
         Raises:
-            ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the archive lacks the statement or the later changes.
-            UnknownStatement, AmbiguousStatement: no statement has the id, or several.
-            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: it was refused.
-            RecoveryUnfinished, FailedAfterChange: it has ended early. The same undo, run again, does the rest.
+            ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the statement or the later changes are not archived.
+            UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
+            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: the undo was rejected.
+            RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
 
         Example:
             >>> result = shop.command("UPDATE Person SET born = 0")
@@ -1452,21 +1464,21 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         )
 
     def upload(self, path: str | Path, *, passphrase: str = "") -> Generator[models.UploadResponse, None, None]:
-        """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.
+        """Upload a snapshot file to the coordinator, to recover from it with `run`.
 
-        Keep the iterator open, and read no further, until `run` has started the job. Until then, closing it
-        removes the file.
+        Once you have the `upload_id`, keep the iterator open without advancing it until `run` has started the job.
+        Closing it earlier deletes the uploaded file.
 
         Args:
             path: the snapshot file, on this machine.
             passphrase: the passphrase of an encrypted file.
 
         Yields:
-            Answers with the `received` bytes. Only the last one has an `upload_id`.
+            Progress updates with the number of bytes `received`. Only the last update contains the `upload_id`.
 
         Raises:
             FileUnusable: the file cannot be read.
-            SpoolFull: the coordinator has too many files, or this one is too large for it.
+            SpoolFull: the coordinator is holding too many files, or this file is too large.
 
         Example:
             The file is opened when the iteration begins:
@@ -1479,16 +1491,16 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         return self._thread.iterate(self._async_client.upload(path, passphrase=passphrase))
 
     def list(self, *, limit: int = 0) -> builtins.list[models.Job]:
-        """Return the jobs of this kind that the caller may see, the newest first.
+        """Return the jobs of this kind that the caller may see, newest first.
 
         Args:
-            limit: return at most this many jobs; 0: all.
+            limit: return at most this many jobs (default: all).
 
         Returns:
             The jobs, each with `id`, `state`, `started`, `ended`, `snapshot_id` and `error`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> coordinator.backups.list(limit=1)
@@ -1498,13 +1510,13 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
 
 
 class Retention(base.Blocking[AsyncRetention]):
-    """A client for the retention of snapshots. An empty `repository` is the main repository."""
+    """Previews and applies retention rules, and collects garbage. Available as `AsyncCoordinator.retention`."""
 
     def plan(self, policy: str, *, after_next_run: bool = False) -> builtins.list[models.RetentionDecision]:
-        """Return what a policy's rules would keep and remove now, the newest snapshot first.
+        """Preview which snapshots a policy's retention rules would keep or remove, newest first.
 
         Args:
-            policy: the name of the policy.
+            policy: the policy name.
             after_next_run: show what the rules will do after the next scheduled backup.
 
         Returns:
@@ -1523,7 +1535,7 @@ class Retention(base.Blocking[AsyncRetention]):
         """Remove the snapshots that the rules of a policy do not keep.
 
         Args:
-            policy: the name of the policy.
+            policy: the policy name.
 
         Returns:
             The `decisions`, the ids of the `removed` snapshots, and the removals that were `refused`.
@@ -1543,15 +1555,15 @@ class Retention(base.Blocking[AsyncRetention]):
         """Remove objects that no snapshot has referenced during the grace period.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
-            dry_run: only report, and change nothing.
-            grace: the grace period (default: the coordinator's setting). A shorter one needs the right `purge`.
+            repository: the repository name (default: the main repository).
+            dry_run: report what would be removed, without removing anything.
+            grace: the grace period (default: the coordinator's setting). A shorter one requires the `purge` right.
 
         Returns:
-            The numbers and the bytes of the objects that were `removed`, and of those that are still `waiting`.
+            The count and total size of the objects that were `removed`, and of the objects that are still `waiting`.
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> garbage = coordinator.retention.collect(dry_run=True)
@@ -1573,24 +1585,24 @@ class OrientDbFiles(base.Blocking[AsyncOrientDbFiles]):
         on_progress: Callable[[models.ImportResponse], object] | None = None,
         **settings: Any,
     ) -> dict[str, Any]:
-        """Send a file, wait for its import, and return the report, as `quiesce import --output json` shows it.
+        """Upload an OrientDB export file and wait until it has been imported.
 
         Cancelling the call cancels the import, and removes what was already imported.
 
         Args:
-            path: the file of an OrientDB export, on this machine.
+            path: the path to the export file on this machine.
             database: the name of the database to create.
-            on_progress: called with each report. It runs in the event loop of the client, and must not block.
+            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
             **settings: options of `quiesce import`, such as `merge=True`, `dry_run=True`, `on_error="skip"`,
                 `include_classes=["Person"]`, `exclude_classes`, `preserve_rids` and `time_zone`.
 
         Returns:
-            The report, with the number of `records`.
+            The report that `quiesce import --output json` prints, including the number of `records`.
 
         Raises:
             FileUnusable: the file cannot be read.
-            SpoolFull: the coordinator runs too many imports and exports, or the file is too large for it.
-            QuiesceError: the file is no valid export, or the database exists already.
+            SpoolFull: the coordinator is running too many imports and exports, or the file is too large.
+            QuiesceError: the file is not a valid export, or the database already exists.
 
         Example:
             >>> report = coordinator.orientdb_files.export_file("shop", "shop.json.gz")
@@ -1603,8 +1615,8 @@ class OrientDbFiles(base.Blocking[AsyncOrientDbFiles]):
         """Export a consistent state of a database to a file that OrientDB can import.
 
         Args:
-            database: the name of the database.
-            path: the file to write, on this machine. An existing file is replaced after the export has succeeded.
+            database: the database name.
+            path: the file to write on this machine. An existing file is replaced only if the export succeeds.
             plain: write JSON without gzip compression.
 
         Returns:
@@ -1613,7 +1625,7 @@ class OrientDbFiles(base.Blocking[AsyncOrientDbFiles]):
         Raises:
             UnknownDatabase: there is no such database.
             FileUnusable: the file cannot be written.
-            SpoolFull: the coordinator runs too many imports and exports.
+            SpoolFull: the coordinator is running too many imports and exports.
 
         Example:
             >>> coordinator.orientdb_files.export_file("shop", "shop.json.gz")["records"]

@@ -1,4 +1,4 @@
-"""The client of the coordinators. Start with `AsyncCoordinator` in `client.py`, whose attributes are the services.
+"""The coordinator client. Start with `AsyncCoordinator` in `client.py`, which exposes each service as an attribute.
 
-`calls.py` finds the coordinator that leads. It never repeats a call that could make its change twice.
+`calls.py` finds the leading coordinator. It never retries a call if that could apply a change twice.
 """

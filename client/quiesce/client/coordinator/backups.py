@@ -21,7 +21,7 @@ DrainMode = Literal["auto", "always", "never"]
 
 
 class AsyncBackups(AsyncJobClient):
-    """A client for the backups of a coordinator."""
+    """Starts and monitors backups. Available as `AsyncCoordinator.backups`."""
 
     _kind = JOB_KIND_BACKUP
 
@@ -40,25 +40,25 @@ class AsyncBackups(AsyncJobClient):
     ) -> AsyncJobHandle:
         """Start a backup, and return as soon as the cluster has recorded the job.
 
-        The backup continues if your program ends. Call `wait` on the result to learn whether it succeeds.
+        The backup continues even if your program exits. Call `wait` on the result to find out whether it succeeded.
 
         Args:
-            repository: the target repository; empty: the main repository.
-            databases: the databases to back up; empty: all.
-            node_id: the replica to read; 0: the coordinator chooses.
-            lease: how long the replica may stay drained without a renewal (default: the coordinator's setting).
-            rate_limit: the maximum number of bytes read per second; 0: no limit.
-            cluster_id: refuse the backup if the coordinator belongs to another cluster; empty: no check.
-            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` if the cluster can spare one.
-            create_repository: create the repository even if it held snapshots of this cluster before.
-            full: read and upload all records, and share no object with other snapshots.
+            repository: the target repository (default: the main repository).
+            databases: the databases to back up (default: all).
+            node_id: the replica to read (default: the coordinator chooses).
+            lease: how long the replica stays drained if the lease is not renewed (default: the coordinator's setting).
+            rate_limit: the maximum number of bytes read per second (default: no limit).
+            cluster_id: if set, reject the backup unless the coordinator belongs to this cluster.
+            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` (only if the cluster can spare it).
+            create_repository: recreate a missing repository even if it previously held snapshots of this cluster.
+            full: read and upload all records, without reusing objects from other snapshots.
 
         Returns:
-            The handle of the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
+            A handle to the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
 
         Raises:
-            InvalidRequest, WrongCluster, LeaseInUse, ...: no job was started. Errors that the job finds, such as
-                ClusterDegraded or RepositoryUnusable, are raised by `wait`.
+            InvalidRequest, WrongCluster, LeaseInUse, ...: the job was not started. Errors that occur while it runs,
+                such as ClusterDegraded or RepositoryUnusable, are raised by `wait`.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=timedelta(minutes=5))
@@ -83,12 +83,12 @@ class AsyncBackups(AsyncJobClient):
     async def preview(
         self, *, databases: Sequence[str] = (), node_id: int = 0, drain: DrainMode = "auto"
     ) -> builtins.list[models.BackupCandidate]:
-        """Return the replicas in the order in which a backup would choose them now, with the reasons.
+        """Return the replicas that a backup would consider right now, in order of preference, with the reasons.
 
         Args:
-            databases: as in `create`.
-            node_id: as in `create`.
-            drain: as in `create`.
+            databases: see `create`.
+            node_id: see `create`.
+            drain: see `create`.
 
         Returns:
             One candidate for each replica, with `node_id`, `eligible` and `reason`.
@@ -109,7 +109,7 @@ class AsyncBackups(AsyncJobClient):
 
 
 class AsyncDrills(AsyncJobClient):
-    """A client for the restore drills of a coordinator."""
+    """Starts and monitors restore drills. Available as `AsyncCoordinator.drills`."""
 
     _kind = JOB_KIND_DRILL
 
@@ -121,17 +121,17 @@ class AsyncDrills(AsyncJobClient):
         policy: str = "",
         assertions: Sequence[tuple[str, str]] = (),
     ) -> AsyncJobHandle:
-        """Start a restore drill, and return as soon as the cluster has recorded the job. `wait` gives its result.
+        """Start a restore drill, and return as soon as the cluster has recorded the job.
 
         Args:
-            snapshot_id: the snapshot to restore; empty: the newest.
-            repository: the repository of the snapshot; empty: the main repository.
+            snapshot_id: the snapshot to restore (default: the newest).
+            repository: the repository of the snapshot (default: the main repository).
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
-            assertions: pairs of a database and a query that must be true in the restored data. Each needs the right
-                `read` in its database.
+            assertions: `(database, query)` pairs. Each query must evaluate to true on the restored data, and requires
+                the `read` right on its database.
 
         Returns:
-            The handle of the running job. The finished job has its report in `drill`.
+            A handle to the running job. Its `wait` returns the finished job, with the report in `drill`.
 
         Raises:
             DrillRunning, NoSpaceForDrill, UnknownSnapshot, UnknownPolicy: the drill was refused.
@@ -151,11 +151,12 @@ class AsyncDrills(AsyncJobClient):
 
 
 def build_assertions(pairs: Sequence[tuple[str, str]]) -> list[drill_job_pb2.Assertion]:
-    """Check the argument `assertions`, and return its messages."""
+    """Validate the `assertions` argument and convert it to protobuf messages."""
     expected = 'pairs such as ("shop", "SELECT count(*) > 0 FROM Person")'
     assertions = []
     for pair in arguments.check_list("assertions", pairs, expected):
         if not isinstance(pair, tuple | list) or len(pair) != 2:
             raise arguments.build_argument_error("assertions", f"a list of {expected}", pairs)
-        assertions.append(arguments.build_message(drill_job_pb2.Assertion, database=pair[0], query=pair[1]))
+        database, query = pair
+        assertions.append(arguments.build_message(drill_job_pb2.Assertion, database=database, query=query))
     return assertions

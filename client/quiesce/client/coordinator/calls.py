@@ -1,4 +1,8 @@
-"""Sends each call to the coordinator that leads, and fails over to another one if that is safe."""
+"""Sends each call to the leading coordinator, and fails over to another coordinator when that is safe.
+
+A cluster may have several coordinators, one of which is the leader. `CoordinatorDispatcher` follows redirects to it and
+handles retries. `ServiceClient` adds the timeouts and file uploads that the individual services share.
+"""
 
 from __future__ import annotations
 
@@ -39,38 +43,39 @@ from quiesce.text import format_duration
 ModelT = TypeVar("ModelT", bound=Model[Any])
 _log = logging.getLogger(__name__)
 
-# How long it may take until another coordinator leads after the leading one has failed.
+# How long to wait for another coordinator to take over after the leader fails.
 FAILOVER_S = 20.0
-# The time to connect to the only coordinator, because a call does not try it twice. Most commands wait 5 s for a call.
+# The connect timeout when there is only one coordinator, in which case a failed connection is not retried. It fits
+# within the 5 s call timeout of most commands.
 _ONLY_COORDINATOR_CONNECT_MS = 4_000
 _RETRY_PAUSE_S = 0.3
 _OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
-# The errors after which another coordinator may lead.
+# These errors suggest that another coordinator may now be the leader.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
 
 
 class _RepositoryOutage:
-    """Lets one call wait up to `limit_s` seconds for a repository. The coordinator itself waits only some seconds."""
+    """Lets one call wait up to `limit_s` seconds for a repository. The coordinator itself only waits a few seconds."""
 
     def __init__(self, limit_s: float) -> None:
-        self._end_s = time.monotonic() + limit_s
+        self._deadline_s = time.monotonic() + limit_s
         self._reported_s = -math.inf
 
     async def wait_before_retry(self, error: QuiesceError) -> bool:
-        """Pause, and return True. Return False at once if no time is left."""
+        """Pause before a retry and return True, or return False immediately if the deadline has passed."""
         now_s = time.monotonic()
-        if now_s >= self._end_s:
+        if now_s >= self._deadline_s:
             return False
         if now_s - self._reported_s >= _OUTAGE_REPORT_INTERVAL_S:
             self._reported_s = now_s
-            _log.warning("%s Retrying for %s more.", error.message(), format_duration(self._end_s - now_s))
+            _log.warning("%s Retrying for another %s.", error.message(), format_duration(self._deadline_s - now_s))
         await asyncio.sleep(_RETRY_PAUSE_S)
         return True
 
 
 class CoordinatorDispatcher:
-    """The connections to the coordinators of one cluster, and the address of the one that seems to lead."""
+    """Holds the connections to a cluster's coordinators, and sends calls to the presumed leader."""
 
     def __init__(self, addresses: list[str], credentials: Credentials, repository_wait_s: float = 0.0) -> None:
         self._repository_wait_s = repository_wait_s
@@ -80,10 +85,18 @@ class CoordinatorDispatcher:
         self._address = addresses[0]
 
     async def send(self, call: RpcCall[ResponseT], timeout_s: float) -> AsyncGenerator[ResponseT, None]:
-        """Yield the responses to a call, each within `timeout_s`. Retry only before the first response."""
+        """Send a call to the leading coordinator and yield its responses, waiting at most `timeout_s` for each.
+
+        Failures are retried only until the first response arrives. A coordinator failover is retried for FAILOVER_S,
+        and a repository outage for as long as the client's `repository_wait` allows.
+        """
         deadline_s = time.monotonic() + FAILOVER_S
         outage = _RepositoryOutage(self._repository_wait_s)
-        maybe_applied = has_response = awaits_leader = False
+        # Whether an earlier attempt may have taken effect even though it failed.
+        maybe_applied = False
+        has_response = False
+        # Whether any coordinator has replied that it is not the leader.
+        awaits_leader = False
         while True:
             address = self._address
             try:
@@ -93,22 +106,26 @@ class CoordinatorDispatcher:
                         yield response
                 return
             except QuiesceError as error:
-                # Switch even without a retry. Otherwise the next call would wait for the same silent process.
+                # Switch even if this call is not retried, so that the next call avoids the unresponsive coordinator.
                 if isinstance(error, COORDINATOR_LOST):
                     self._switch_from(address, error)
                 if has_response:
                     raise
-                # The coordinator raises another error if the call has changed something that it must not repeat.
-                # After a timeout, it continues a read of a snapshot, and gives the result to the repeated call.
-                is_waiting = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
-                if is_waiting and await outage.wait_before_retry(error):
+
+                # Both errors are safe to retry. The coordinator raises a different error if the call made a change
+                # that must not be repeated. A snapshot read continues after its timeout, and the retry gets the result.
+                awaits_repository = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
+                if awaits_repository and await outage.wait_before_retry(error):
                     deadline_s = time.monotonic() + FAILOVER_S
                     continue
-                awaits_leader |= isinstance(error, CoordinatorNotLeader)
+
+                if isinstance(error, CoordinatorNotLeader):
+                    awaits_leader = True
                 if time.monotonic() >= deadline_s or not self._can_retry(address, call, error, awaits_leader):
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):
                         raise
-                maybe_applied |= call.idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error)
+                if call.idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error):
+                    maybe_applied = True
             await asyncio.sleep(_RETRY_PAUSE_S)
 
     async def _send_once(
@@ -126,29 +143,30 @@ class CoordinatorDispatcher:
                 call.request.end_call()
 
     def _can_retry(self, address: str, call: RpcCall[Any], error: QuiesceError, awaits_leader: bool) -> bool:
+        """Return whether a retry is both safe and likely to help after the attempt at `address` failed."""
         if isinstance(error, ServerOverloaded):
-            # Streams hold their share of a server for long, so a short wait would not help.
+            # Streams hold their share of a server's capacity for a long time, so a short wait would not help.
             return not call.method.is_stream
         if not isinstance(error, Unavailable | DeadlineExceeded):
             return isinstance(error, CoordinatorNotLeader)
         never_sent = isinstance(error, Unavailable) and error.never_sent
         is_safe = never_sent or call.idempotency is not Idempotency.NOT_IDEMPOTENT
-        # Another coordinator has named this address. If all have restarted with new addresses, that leader is gone.
+        # A redirect may be stale, for example after all coordinators have restarted with new addresses.
         was_redirected = address not in self.addresses
-        # A coordinator closes its port for a moment before it leads a restored cluster.
+        # `awaits_leader` covers a coordinator that briefly closes its port before it takes over a restored cluster.
         return is_safe and (awaits_leader or was_redirected or len(self.addresses) > 1)
 
     def _switch_from(self, address: str, error: QuiesceError) -> None:
-        """Send the next call to the leader that `error` names, or else to the coordinator after `address`.
+        """Switch to the leader that `error` reports, or else to the coordinator that follows `address` in the list.
 
-        It starts from `address`, because concurrent calls that fail there must agree on the next coordinator.
+        The choice is relative to the failed address, so that concurrent calls that fail there all make the same choice.
         """
         index = self.addresses.index(address) if address in self.addresses else -1
         self._address = error.fields.get("leader_address") or self.addresses[(index + 1) % len(self.addresses)]
 
 
 class ServiceClient:
-    """The base of the attributes of AsyncCoordinator. A subclass may have other default timeouts."""
+    """The base class of AsyncCoordinator's services. Subclasses may override the default timeouts."""
 
     _timeout_s = 10.0
     _idle_s = 180.0
@@ -161,13 +179,14 @@ class ServiceClient:
         self._idle_s = self._idle_s if idle_timeout is None else arguments.to_seconds("idle_timeout", idle_timeout)
 
     async def _call(self, call: RpcCall[ResponseT], extra_s: float = 0.0) -> ResponseT:
+        """Send a unary call and return its response. `extra_s` extends the timeout."""
         try:
             [response] = [response async for response in self._dispatcher.send(call, self._timeout_s + extra_s)]
         except DeadlineExceeded as error:
             if call.idempotency is not Idempotency.READ_ONLY or isinstance(error, NoAnswer):
                 raise
             # A read changes nothing, so its outcome is not in doubt: the caller can simply try again.
-            detail = "the coordinator did not finish the request. `quiesce status` shows what is wrong"
+            detail = "the coordinator did not finish the request. Run `quiesce status` to find the cause"
             addresses = ", ".join(self._dispatcher.addresses)
             raise NoAnswer(addresses=addresses, seconds=error.fields.get("seconds"), detail=detail) from None
         return response
@@ -176,7 +195,7 @@ class ServiceClient:
         return self._dispatcher.send(call, self._idle_s)
 
     async def _upload(self, path: str | Path, call: RpcCall[Any]) -> AsyncGenerator[Any, None]:
-        """Send the request of `call` as the header, then a file, and yield the responses."""
+        """Upload a file, with `call.request` as the header message, and yield the responses."""
         with _open_for_upload(Path(path)) as file:
             upload = FileUpload(file, call.request)
             async with contextlib.aclosing(self._stream(replace(call, request=upload))) as responses:
@@ -187,10 +206,10 @@ class ServiceClient:
 
 
 class FileUpload:
-    """The requests that send a file: the header, and then only as many bytes as the coordinator has permitted.
+    """The request stream of a file upload: a header, followed by only as much data as the coordinator has allowed.
 
-    So no message is in flight when the coordinator refuses the upload (grpc/grpc#36066). If it refuses the header,
-    another call can send the same object.
+    This flow control ensures that no message is in flight when the coordinator rejects the upload (grpc/grpc#36066).
+    If it rejects the header, the same object can be reused for a retry.
     """
 
     def __init__(self, file: BinaryIO, header: Any) -> None:
@@ -201,12 +220,12 @@ class FileUpload:
         self._ended_calls = 0
 
     def acknowledge_bytes(self, received_bytes: int) -> None:
-        """Permit the next window."""
+        """Advance the send window after the coordinator has confirmed `received_bytes`."""
         self._limit_bytes = received_bytes + WINDOW_BYTES
         self._advanced.set()
 
     def end_call(self) -> None:
-        """End the requests of a call that is over. gRPC still reads them, and would take bytes from the next call."""
+        """Stop the iterator of a finished call. gRPC would otherwise keep reading, and consume the next call's data."""
         self._ended_calls += 1
         self._advanced.set()
 
@@ -216,7 +235,7 @@ class FileUpload:
         sent_bytes = 0
         request_type = type(self._header)
         while True:
-            # The coordinator confirms only a full window, so the client must not wait earlier.
+            # The coordinator only acknowledges a full window, so the client must fill the window before it waits.
             while sent_bytes >= self._limit_bytes and call_number == self._ended_calls:
                 self._advanced.clear()
                 await self._advanced.wait()
@@ -230,7 +249,7 @@ class FileUpload:
 
 
 def _open_for_upload(path: Path) -> BinaryIO:
-    """Open a file of the caller. Raises FileUnusable."""
+    """Open a local file for reading, or raise FileUnusable."""
     try:
         return path.open("rb")
     except OSError as error:
@@ -238,7 +257,7 @@ def _open_for_upload(path: Path) -> BinaryIO:
 
 
 async def stream_models(stream: AsyncGenerator[Any, None], model_class: type[ModelT]) -> AsyncGenerator[ModelT, None]:
-    """Yield the model of each message. Closing this stream closes the call."""
+    """Convert each message of a stream to its model. Closing this generator also closes the call."""
     async with contextlib.aclosing(stream):
         async for message in stream:
             yield model_class.from_proto(message)

@@ -1,4 +1,4 @@
-"""The asynchronous client of the coordinators."""
+"""`AsyncCoordinator`, the entry point for backups, restores and the other coordinator services."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from quiesce.rpc.credentials import TokenSource, resolve_credentials
 
 
 class AsyncCoordinator:
-    """The client of one or several coordinators. It connects on first use, and finds the one that leads.
+    """A client for the coordinators of a cluster. It connects on first use and finds the leading coordinator.
 
-    Results are dicts whose keys are also attributes; `quiesce.models` lists their fields. Times are `datetime` with a
-    time zone. A duration in an argument is a `timedelta` or a number of seconds.
+    Results are dicts whose keys can also be read as attributes; `quiesce.models` lists their fields. Times are
+    timezone-aware `datetime` objects. Duration arguments accept a `timedelta` or a number of seconds.
 
     Attributes:
         backups: takes backups, and lists their jobs.
-        snapshots: lists, verifies, pins, deletes and restores the snapshots that backups have made.
+        snapshots: lists, verifies, pins, deletes and restores the snapshots that backups create.
         policies: schedules backups, with their retention rules.
         retention: previews and applies those rules.
         drills: tests that snapshots can be restored.
@@ -56,16 +56,17 @@ class AsyncCoordinator:
         """Create a client.
 
         Args:
-            url: a connection URL of the coordinators, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or only their
-                addresses. The default port is 7100. The options `ca`, `token`, `insecure` and `timeout` apply.
-                A database and the other options of a client's URL are accepted, and ignored.
-            ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
-            token: the token of a user, or a function that returns the current one.
-            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
-            timeout: seconds for a call (default: 10; 60 for `snapshots` and `retention`; 120 for `snapshot_records`).
-            idle_timeout: the longest pause in a stream of answers (default: 180 s; 700 s for `orientdb_files`).
-            repository_wait: for how long a call is repeated while its repository is not available. A warning
-                is logged meanwhile. By default, the call raises RepositoryUnreachable. Jobs always wait.
+            url: a connection URL, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or just the coordinator addresses.
+                The default port is 7100. The URL options `ca`, `token`, `insecure` and `timeout` are supported.
+                A database name and the other client options are accepted but ignored.
+            ca: the path to the cluster's CA certificate, which enables TLS. See AsyncClient for the defaults.
+            token: a user's token, or a function that returns the current token.
+            insecure: if `ca` is not set, connect without TLS, even to remote hosts, and ignore the default credentials.
+            timeout: the time limit for a call (default: 10 s; 60 s for `snapshots` and `retention`; 120 s for
+                `snapshot_records`).
+            idle_timeout: the time limit for each response in a stream (default: 180 s; 700 s for `orientdb_files`).
+            repository_wait: how long to keep retrying a call, with logged warnings, while its repository is
+                unreachable. By default, the call raises RepositoryUnreachable. Jobs always wait.
 
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.

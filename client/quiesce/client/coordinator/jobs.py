@@ -23,12 +23,12 @@ _REWATCH_PAUSE_S = 0.5
 
 
 class AsyncJobHandle:
-    """A backup, a recovery or a restore drill that was started. It works while its client is open.
+    """A handle to a backup, recovery or restore drill. It can be used as long as its client is open.
 
-    The job continues if you drop the handle, close the client or end your program. Only `cancel` stops it.
+    The job continues if you drop the handle, close the client or exit your program. Only `cancel` stops it.
 
     Attributes:
-        id: the id of the job, as `quiesce jobs` shows it. It is empty for a dry run.
+        id: the job id, as `quiesce jobs` shows it. It is empty for a dry run.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class AsyncJobHandle:
         self.id = first.job_id
         self._client = client
         self._first = first
-        # The rest of the call that has started the job. The first watcher reads it, and so misses no step.
+        # The remaining responses of the call that started the job. The first watcher reads them, so it sees every step.
         self._stream: AsyncGenerator[models.JobProgress, None] | None = stream
         self._stream_loop = asyncio.get_running_loop()
 
@@ -45,7 +45,7 @@ class AsyncJobHandle:
         return f"AsyncJobHandle(id={self.id!r})"
 
     async def wait(self, timeout: Duration | None = None) -> models.Job:
-        """Wait for the end of the job, and return it if it has succeeded. This survives a failover of the coordinator.
+        """Wait for the job to finish, and return it if it succeeded. The wait survives a coordinator failover.
 
         Args:
             timeout: how long to wait, in seconds or as a timedelta (default: no limit).
@@ -54,8 +54,8 @@ class AsyncJobHandle:
             The job, with `state`, `started`, `ended`, `snapshot_id`, and a report in `backup`, `recovery` or `drill`.
 
         Raises:
-            JobStillRunning: `timeout` has passed. The job continues, and you can wait again.
-            QuiesceError: the job has failed or was cancelled, or no coordinator answers.
+            JobStillRunning: the timeout expired. The job continues, and you can wait again.
+            QuiesceError: the job failed or was cancelled, or no coordinator is reachable.
 
         Example:
             >>> job = coordinator.backups.create().wait(timeout=300)
@@ -74,15 +74,15 @@ class AsyncJobHandle:
         return models.Job.from_proto(job)
 
     async def watch(self) -> AsyncIterator[models.JobProgress]:
-        """Yield each step of the job, with its percentage and its new events. The last message contains the job.
+        """Yield progress updates until the job finishes. The last update contains the finished job.
 
         Leaving the loop does not stop the job.
 
         Yields:
-            Updates with `step`, `events` and `progress`, which is None or has `percent` and `remaining`.
+            Updates with the current `step`, new `events`, and `progress` (None, or `percent` and `remaining`).
 
         Raises:
-            QuiesceError: as for `wait`, after the last message.
+            QuiesceError: see `wait`. The error is raised after the last update.
 
         Example:
             >>> [update.step for update in coordinator.backups.create().watch()]
@@ -90,7 +90,8 @@ class AsyncJobHandle:
         """
         stream = self._stream
         self._stream = None
-        # A loop closes its generators when it ends. Such a stream is empty, as if the job had succeeded.
+        # The original stream can be read only once, and only in its own event loop. A loop closes its generators on
+        # shutdown, and a closed stream would look as if the job had succeeded.
         if stream is None or self._stream_loop is not asyncio.get_running_loop():
             async with contextlib.aclosing(self._watch_again()) as updates:
                 async for update in updates:
@@ -102,10 +103,11 @@ class AsyncJobHandle:
                 yield update
 
     async def progress(self) -> models.JobProgress:
-        """Ask the coordinator for the current `step` of the job, its `progress` in that step, and the whole `job`.
+        """Fetch the job's current progress from the coordinator.
 
         Returns:
-            The current state. Its `progress` has `percent` and `remaining`, or is None if the step counts no work.
+            An update with the `job`, its current `step`, and the `progress` within that step. `progress` contains
+            `percent` and `remaining`, or is None if the step does not report progress.
 
         Raises:
             InvalidRequest: this is a dry run.
@@ -120,7 +122,7 @@ class AsyncJobHandle:
             return await anext(updates)
 
     async def cancel(self) -> models.Job:
-        """Cancel a backup or a recovery, and return the job after its end. It may have succeeded before.
+        """Cancel a backup or recovery and wait for it to stop. The job may succeed before it can be cancelled.
 
         Returns:
             The job in its final state.
@@ -139,27 +141,29 @@ class AsyncJobHandle:
 
     def _require_id(self) -> str:
         if not self.id:
-            raise InvalidRequest(detail="a dry run is no job. You can only follow it once, with `watch` or `wait`")
+            raise InvalidRequest(
+                detail="a dry run does not create a job. You can only follow it once, with `watch` or `wait`"
+            )
         return self.id
 
 
 class AsyncJobClient(ServiceClient):
-    """The base of the clients for one kind of job. Its methods find a job by its id, whoever has started it."""
+    """The base class of the clients for one kind of job. Its methods look up jobs by id, whoever started them."""
 
     _kind: JobKind.ValueType
 
     def watch(self, job_id: str) -> AsyncGenerator[models.JobProgress, None]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over.
+        """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Yields:
             Updates with `step`, `progress` and `events`. The first and the last one contain the `job`.
 
         Raises:
             UnknownJob: there is no such job.
-            QuiesceError: the job has failed or was cancelled.
+            QuiesceError: the job failed or was cancelled.
 
         Example:
             >>> job = next(job for job in coordinator.backups.list() if job.state == "succeeded")
@@ -169,10 +173,10 @@ class AsyncJobClient(ServiceClient):
         return self._follow_job(rpc.Jobs.Watch(kind=self._kind, job_id=job_id))
 
     async def cancel(self, job_id: str) -> models.Job:
-        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before.
+        """Cancel a backup or recovery and wait for it to stop. The job may succeed before it can be cancelled.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job in its final state.
@@ -191,7 +195,7 @@ class AsyncJobClient(ServiceClient):
         """Return one job with all its steps.
 
         Args:
-            job_id: the id of the job.
+            job_id: the job id.
 
         Returns:
             The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
@@ -207,16 +211,16 @@ class AsyncJobClient(ServiceClient):
         return models.Job.from_proto(await self._call(rpc.Jobs.Get(kind=self._kind, job_id=job_id)))
 
     async def list(self, *, limit: int = 0) -> builtins.list[models.Job]:
-        """Return the jobs of this kind that the caller may see, the newest first.
+        """Return the jobs of this kind that the caller may see, newest first.
 
         Args:
-            limit: return at most this many jobs; 0: all.
+            limit: return at most this many jobs (default: all).
 
         Returns:
             The jobs, each with `id`, `state`, `started`, `ended`, `snapshot_id` and `error`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> coordinator.backups.list(limit=1)
@@ -226,16 +230,22 @@ class AsyncJobClient(ServiceClient):
         return [models.Job.from_proto(job) for page in pages for job in page.jobs]
 
     async def _start_job(self, call: RpcCall[JobProgress]) -> AsyncJobHandle:
-        # If this request is repeated after a lost answer, it follows the job that the first request started.
+        # An idempotency key: a retry after a lost response attaches to the job that the first request started.
         call.request.request_id = uuid.uuid4().hex
         stream = self._follow_job(call)
         # The coordinator sends the first message after the cluster has recorded the job.
         return AsyncJobHandle(self, await anext(stream), stream)
 
     async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[models.JobProgress, None]:
-        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
-        # Empty before the start and after the end, when an error is that of the request or the job itself.
+        """Send a call that starts or watches a job, and yield the job's progress.
+
+        If the stream breaks with a transient error while the job is running, reattach with Jobs.Watch, possibly on
+        another coordinator. Give up after FAILOVER_S without an update.
+        """
+        # Empty before the job starts and after it finishes. An error at those times comes from the request or from
+        # the job itself, and is not retried here.
         running_job_id = ""
+        # When the current outage began, or 0 while connected.
         disconnected_s = 0.0
         events: list[JobEvent] = []
         while True:
@@ -249,24 +259,25 @@ class AsyncJobClient(ServiceClient):
                         yield models.JobProgress.from_proto(update)
                 return
             except QuiesceError as error:
-                # A job also outlives a short outage of the cluster, during which its coordinator cannot read it.
+                # A job also survives a brief cluster outage, during which the coordinator cannot read its state.
                 is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
                 now_s = time.monotonic()
                 disconnected_s = disconnected_s or now_s
                 if not running_job_id or not is_transient or now_s - disconnected_s >= FAILOVER_S:
-                    # The loss of all coordinators keeps its own error, by which callers know where to look.
-                    continues = bool(running_job_id) and not isinstance(error, COORDINATOR_LOST)
-                    change = f"Job {running_job_id} has begun, and continues"
-                    with wrap_errors_after_change(change, has_changed=continues):
+                    # Report that the job is still running. If all coordinators are lost, keep the original error,
+                    # because it shows callers where the problem is.
+                    job_continues = bool(running_job_id) and not isinstance(error, COORDINATOR_LOST)
+                    change = f"Job {running_job_id} was started and is still running"
+                    with wrap_errors_after_change(change, has_changed=job_continues):
                         raise
                 await asyncio.sleep(_REWATCH_PAUSE_S)
                 call = rpc.Jobs.Watch(kind=self._kind, job_id=running_job_id)
 
 
 def _collect_events(update: JobProgress, events: list[JobEvent]) -> None:
-    """Add the events of a message to `events`, and give its job all of them.
+    """Append the update's new events to `events`, and copy the full list into `update.job` if it is present.
 
-    After a failover, the stream reports the earlier events again. They are removed from the message.
+    After a failover, the stream repeats earlier events. These duplicates are removed from `update.events`.
     """
     new_events = [event for event in update.events if event not in events]
     events.extend(new_events)

@@ -32,24 +32,24 @@ class AsyncOrientDbFiles(ServiceClient):
         on_progress: Callable[[models.ImportResponse], object] | None = None,
         **settings: Any,
     ) -> dict[str, Any]:
-        """Send a file, wait for its import, and return the report, as `quiesce import --output json` shows it.
+        """Upload an OrientDB export file and wait until it has been imported.
 
         Cancelling the call cancels the import, and removes what was already imported.
 
         Args:
-            path: the file of an OrientDB export, on this machine.
+            path: the path to the export file on this machine.
             database: the name of the database to create.
-            on_progress: called with each report. It runs in the event loop of the client, and must not block.
+            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
             **settings: options of `quiesce import`, such as `merge=True`, `dry_run=True`, `on_error="skip"`,
                 `include_classes=["Person"]`, `exclude_classes`, `preserve_rids` and `time_zone`.
 
         Returns:
-            The report, with the number of `records`.
+            The report that `quiesce import --output json` prints, including the number of `records`.
 
         Raises:
             FileUnusable: the file cannot be read.
-            SpoolFull: the coordinator runs too many imports and exports, or the file is too large for it.
-            QuiesceError: the file is no valid export, or the database exists already.
+            SpoolFull: the coordinator is running too many imports and exports, or the file is too large.
+            QuiesceError: the file is not a valid export, or the database already exists.
 
         Example:
             >>> report = coordinator.orientdb_files.export_file("shop", "shop.json.gz")
@@ -76,8 +76,8 @@ class AsyncOrientDbFiles(ServiceClient):
         """Export a consistent state of a database to a file that OrientDB can import.
 
         Args:
-            database: the name of the database.
-            path: the file to write, on this machine. An existing file is replaced after the export has succeeded.
+            database: the database name.
+            path: the file to write on this machine. An existing file is replaced only if the export succeeds.
             plain: write JSON without gzip compression.
 
         Returns:
@@ -86,7 +86,7 @@ class AsyncOrientDbFiles(ServiceClient):
         Raises:
             UnknownDatabase: there is no such database.
             FileUnusable: the file cannot be written.
-            SpoolFull: the coordinator runs too many imports and exports.
+            SpoolFull: the coordinator is running too many imports and exports.
 
         Example:
             >>> coordinator.orientdb_files.export_file("shop", "shop.json.gz")["records"]
@@ -121,5 +121,5 @@ def _replace_on_success(path: Path) -> Iterator[BinaryIO]:
 
 def _parse_report(report: bytes) -> dict[str, Any]:
     if not report:
-        raise reasons.import_export_failed(detail="the coordinator sent no report")
+        raise reasons.import_export_failed(detail="the coordinator did not send a report")
     return dict(json.loads(report))

@@ -24,9 +24,9 @@ from quiesce.v1.policies_pb2 import PolicySpec
 
 
 class PolicySettings(TypedDict, total=False):
-    """The keyword arguments of `policies.create`, which describes them, and of `policies.update`."""
+    """The keyword arguments of `policies.create` and `policies.update`. See `policies.create` for their meaning."""
 
-    # Each annotation names the field of the message PolicySpec that stores the setting.
+    # Each annotation is the path of the PolicySpec field that stores the setting.
     cron: Annotated[str | None, "schedule.cron"]
     every: Annotated[Duration | None, "schedule.every_ms"]
     zone: Annotated[str | None, "schedule.zone"]
@@ -58,18 +58,18 @@ class PolicySettings(TypedDict, total=False):
 _PATH_BY_SETTING: dict[str, str] = {
     name: hint.__metadata__[0] for name, hint in get_type_hints(PolicySettings, include_extras=True).items()
 }
-# The two ways to give each schedule.
-_TIMINGS = (("cron", "every"), ("drill_cron", "drill_every"))
+# Each schedule is specified either as a cron expression or as an interval.
+_EXCLUSIVE_SETTINGS = (("cron", "every"), ("drill_cron", "drill_every"))
 
 
 class AsyncPolicies(ServiceClient):
-    """A client for the policies of a coordinator. Methods raise UnknownPolicy if no policy has the given name."""
+    """Manages backup policies. Methods raise UnknownPolicy if there is no policy with the given name."""
 
     async def create(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
-        """Create a policy, which takes backups on a schedule. It needs `cron` or `every`.
+        """Create a policy, which takes backups on a schedule. Either `cron` or `every` is required.
 
-        A snapshot stays if any of the `keep_` rules keeps it. Without such a rule, all snapshots stay. Durations are
-        seconds or `timedelta`.
+        A snapshot is kept if it matches any of the `keep_` rules. Without any such rule, all snapshots are kept.
+        Durations are given in seconds or as a `timedelta`.
 
         Args:
             name: the name of the policy: 1 to 64 letters, digits, `_` and `-`.
@@ -79,32 +79,34 @@ class AsyncPolicies(ServiceClient):
             cron: the schedule as a cron expression, such as `"30 2 * * *"` or `"@daily"`.
             every: the schedule as an interval of at least a minute.
             zone: the time zone of `cron` and of the retention rules, such as `"Europe/Berlin"` (default: UTC).
-            keep_last: keep this many of the newest snapshots.
-            keep_daily: keep the last snapshot of each of this many days. `keep_hourly`, `keep_weekly`, `keep_monthly`
-                and `keep_yearly` work likewise.
-            keep_within: keep all snapshots that are younger than this duration.
-            keep_at_least: the other rules never leave fewer snapshots than this (default: 1).
-            continuous: archive all changes, so that each second of this duration can be recovered. Only one policy of a
+            keep_last: keep the N most recent snapshots.
+            keep_daily: keep the last snapshot of each day, for N days. `keep_hourly`, `keep_weekly`, `keep_monthly`
+                and `keep_yearly` work the same way.
+            keep_within: keep all snapshots that are newer than this duration.
+            keep_at_least: always keep at least N snapshots, regardless of the other rules (default: 1).
+            continuous: archive all changes, to allow point-in-time recovery this far back. Only one policy per
                 cluster can have this setting.
             databases: the names of the databases to back up (default: all).
-            repository: the name of the repository (default: the main repository).
-            copy_to: the names of other repositories that get copies of the snapshots.
+            repository: the repository name (default: the main repository).
+            copy_to: the names of other repositories to copy the snapshots to.
             drill_cron: the schedule of restore drills. `drill_every` takes an interval instead.
-            assertions: pairs of a database and a query that must be true in each restore drill.
-            jitter: spread policies with the same schedule over this duration.
-            overlap: if the previous backup still runs: `"skip"` the new one (default), `"wait"`, or `"cancel"` the old.
-            missed: for backups that were due while no coordinator ran: `"run once"` (default) or `"skip"`.
-            retries: how often a failed backup is retried (default: 3).
-            retry_pause: the pause before the first retry, which then doubles (default: a minute).
+            assertions: `(database, query)` pairs. Each query must evaluate to true in every restore drill.
+            jitter: spread the start times of policies with the same schedule over this duration.
+            overlap: what to do if the previous backup is still running: `"skip"` the new backup (default), `"wait"`,
+                or `"cancel"` the previous backup.
+            missed: what to do about backups that were due while no coordinator was running: `"run once"` (default) or
+                `"skip"`.
+            retries: how many times to retry a failed backup (default: 3).
+            retry_pause: the delay before the first retry, which doubles with each retry (default: one minute).
             rate_limit: the maximum number of bytes read per second (default: no limit).
-            drain: as in `backups.create`.
-            lease: as in `backups.create`.
+            drain: see `backups.create`.
+            lease: see `backups.create`.
 
         Returns:
-            The policy, as `get` returns it. Its `warnings` name settings that may be mistakes.
+            The policy, as returned by `get`. Its `warnings` point out settings that may be mistakes.
 
         Raises:
-            PolicyExists: a policy with this name exists.
+            PolicyExists: a policy with this name already exists.
             InvalidRequest: a setting is invalid.
             UnknownDatabase: a database does not exist.
 
@@ -119,16 +121,16 @@ class AsyncPolicies(ServiceClient):
     async def update(
         self, name: str, *, paused: bool | None = None, **settings: Unpack[PolicySettings]
     ) -> models.Policy:
-        """Change some settings of a policy, or pause or resume it. The other settings and the event log stay.
+        """Update, pause or resume a policy. The event log and any settings that you omit are left unchanged.
 
         Args:
-            name: the name of the policy.
-            paused: True stops the schedule, and False starts it again. A running backup continues.
+            name: the policy name.
+            paused: True pauses the schedule, and False resumes it. A running backup is not interrupted.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
         Returns:
-            The changed policy.
+            The updated policy.
 
         Raises:
             InvalidRequest: a setting is invalid.
@@ -143,7 +145,7 @@ class AsyncPolicies(ServiceClient):
             True
         """
         if not settings and paused is None:
-            raise InvalidRequest(detail="there is nothing to change. Give a setting, such as `keep_daily=7`")
+            raise InvalidRequest(detail="there is nothing to change. Specify a setting, such as `keep_daily=7`")
         spec = build_policy_spec(name, settings) if settings else None
         mask = FieldMask(paths=_list_changed_paths(settings))
         call = rpc.Policies.Update(name=name, spec=spec, fields=mask, paused=paused)
@@ -153,10 +155,10 @@ class AsyncPolicies(ServiceClient):
         """Return all policies, ordered by name, without their event logs.
 
         Returns:
-            The policies, as `get` returns them.
+            The policies, as returned by `get`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> [policy.name for policy in coordinator.policies.list()]
@@ -169,7 +171,7 @@ class AsyncPolicies(ServiceClient):
         """Return one policy.
 
         Args:
-            name: the name of the policy.
+            name: the policy name.
 
         Returns:
             The policy with its settings, such as `name`, `schedule` and `retention`, and its state, such as `paused`,
@@ -185,14 +187,14 @@ class AsyncPolicies(ServiceClient):
         return models.Policy.from_proto(await self._call(rpc.Policies.Get(name=name)))
 
     async def run(self, name: str) -> models.Policy:
-        """Start a run now, or after the current run has ended.
+        """Run a policy's backup now, or as soon as its current run finishes.
 
         Args:
-            name: the name of the policy.
+            name: the policy name.
 
         Returns:
-            The policy, not a job: this call does not wait until the backup starts. `get` shows `running` until the run
-            has ended. To take a backup and wait for it, `backups.create` is simpler.
+            The policy rather than a job, because this call does not wait for the backup to start. Poll `get` until
+            `running` is false. To take a backup and wait for it, `backups.create` is simpler.
 
         Raises:
             UnknownPolicy: there is no such policy.
@@ -209,10 +211,10 @@ class AsyncPolicies(ServiceClient):
         return models.Policy.from_proto(await self._call(rpc.Policies.Run(name=name)))
 
     async def delete(self, name: str) -> None:
-        """Delete a policy. Its snapshots stay.
+        """Delete a policy. Its snapshots are kept.
 
         Args:
-            name: the name of the policy.
+            name: the policy name.
 
         Raises:
             UnknownPolicy: there is no such policy.
@@ -226,12 +228,12 @@ class AsyncPolicies(ServiceClient):
     async def list_next_runs(
         self, name: str = "", *, count: int = 10, since: datetime | None = None
     ) -> builtins.list[models.NextRun]:
-        """Return the times of the next runs, the earliest first.
+        """Return the upcoming scheduled runs, earliest first.
 
         Args:
-            name: the name of one policy; empty: all.
+            name: list only the runs of this policy (default: all policies).
             count: the maximum number of runs.
-            since: begin with the runs that were due after this time (default: now).
+            since: list the runs that are due after this time (default: now).
 
         Returns:
             The runs, each with the name of its `policy` and its time `at`.
@@ -251,15 +253,15 @@ class AsyncPolicies(ServiceClient):
 
 
 class AsyncRetention(ServiceClient):
-    """A client for the retention of snapshots. An empty `repository` is the main repository."""
+    """Previews and applies retention rules, and collects garbage. Available as `AsyncCoordinator.retention`."""
 
     _timeout_s = 60.0
 
     async def plan(self, policy: str, *, after_next_run: bool = False) -> builtins.list[models.RetentionDecision]:
-        """Return what a policy's rules would keep and remove now, the newest snapshot first.
+        """Preview which snapshots a policy's retention rules would keep or remove, newest first.
 
         Args:
-            policy: the name of the policy.
+            policy: the policy name.
             after_next_run: show what the rules will do after the next scheduled backup.
 
         Returns:
@@ -279,7 +281,7 @@ class AsyncRetention(ServiceClient):
         """Remove the snapshots that the rules of a policy do not keep.
 
         Args:
-            policy: the name of the policy.
+            policy: the policy name.
 
         Returns:
             The `decisions`, the ids of the `removed` snapshots, and the removals that were `refused`.
@@ -299,15 +301,15 @@ class AsyncRetention(ServiceClient):
         """Remove objects that no snapshot has referenced during the grace period.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
-            dry_run: only report, and change nothing.
-            grace: the grace period (default: the coordinator's setting). A shorter one needs the right `purge`.
+            repository: the repository name (default: the main repository).
+            dry_run: report what would be removed, without removing anything.
+            grace: the grace period (default: the coordinator's setting). A shorter one requires the `purge` right.
 
         Returns:
-            The numbers and the bytes of the objects that were `removed`, and of those that are still `waiting`.
+            The count and total size of the objects that were `removed`, and of the objects that are still `waiting`.
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> garbage = coordinator.retention.collect(dry_run=True)
@@ -321,12 +323,13 @@ class AsyncRetention(ServiceClient):
 
 
 def build_policy_spec(name: str, settings: Mapping[str, Any]) -> PolicySpec:
-    """Check the keyword arguments of a policy, and return their message."""
+    """Validate the keyword arguments of a policy and convert them to a PolicySpec message."""
     arguments.check_keywords(settings, _PATH_BY_SETTING)
     given = {keyword: value for keyword, value in settings.items() if value is not None}
-    for cron, every in _TIMINGS:
+    for cron, every in _EXCLUSIVE_SETTINGS:
         if cron in given and every in given:
-            raise InvalidRequest(detail=f"give `{cron}` or `{every}`, not both")
+            raise InvalidRequest(detail=f"specify either `{cron}` or `{every}`, not both")
+
     spec = arguments.build_message(PolicySpec, name=name)
     for keyword, value in given.items():
         *parents, field_name = _PATH_BY_SETTING[keyword].split(".")
@@ -346,6 +349,7 @@ def _convert_setting(keyword: str, field: Any, value: Any) -> object:
 
 
 def _list_changed_paths(settings: Mapping[str, Any]) -> list[str]:
+    """Return the field mask paths for a policy update, with the settings that are reset to None first."""
     paths = {keyword: _PATH_BY_SETTING[keyword] for keyword in settings}
     # A drill cannot exist without a schedule, so removing the schedule removes the drill.
     drill_keywords = settings.keys() & {"drill_cron", "drill_every"}

@@ -1,4 +1,4 @@
-"""The client for recoveries: a database of a snapshot, or a part of one, is written into the running cluster."""
+"""The client for recoveries, which bring all or part of a database from a backup into the running cluster."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from quiesce.v1.recoveries_pb2 import UploadRequest
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverySelection, UndoSelection
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
-# The id of each recovery begins with this, and that of no other job does.
+# This prefix distinguishes the id of a recovery from all other job ids.
 RECOVERY_ID_PREFIX = "recovery-"
 ConflictRule = Literal["fail", "skip", "overwrite"]
 
 
 class AsyncRecoveries(AsyncJobClient):
-    """A client for the recoveries of a coordinator. It needs neither the credentials of a bucket nor its key."""
+    """Runs recoveries through a coordinator, so the caller needs neither bucket credentials nor the repository key."""
 
     _kind = JOB_KIND_RECOVERY
 
@@ -54,39 +54,44 @@ class AsyncRecoveries(AsyncJobClient):
     ) -> AsyncJobHandle:
         """Start a recovery, and return as soon as the cluster has recorded the job.
 
-        `wait` on the result returns the job with its report, or raises the error with which it has ended.
-        A dry run is no job: it has no id, and you can follow it only once, with either `watch` or `wait`.
+        By default, the whole database is recovered. Use `classes`, `records` or `where` for a partial recovery.
+
+        Call `wait` on the result to get the finished job, or the error that it failed with. A dry run does not create
+        a job: it has no id, and you can follow it only once, with either `watch` or `wait`.
 
         Args:
             snapshot_id: the snapshot, or `latest`.
             database: the name of the database in the snapshot.
-            repository: the repository of the snapshot; empty: the main repository.
-            source_cluster: name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
-            at: with `latest`, recover this state, which needs continuous backup. It is a `datetime` with a time zone,
-                or a string such as `"10 minutes ago"`.
-            upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
-            expected_cluster_id: refuse the recovery if the coordinator belongs to another cluster; empty: no check.
-            target_database: the name of the database in the cluster; empty: the same name.
-            replace: if a whole database finds its name taken, the database that has it gets another name.
-            classes: recover only the records of these classes. Without `classes`, `records` and `where`, the whole
-                database is recovered.
+            repository: the repository of the snapshot (default: the main repository).
+            source_cluster: the name or id of the cluster that `latest` refers to (default: this cluster, if the
+                repository contains snapshots of it).
+            at: with `latest`, the point in time to recover: a timezone-aware `datetime`, or a string such as
+                `"10 minutes ago"`. Requires continuous backup.
+            upload_id: recover from a file sent with `upload` instead of a repository. Also requires the `write` right.
+            expected_cluster_id: if set, reject the recovery unless the coordinator belongs to this cluster.
+            target_database: the database to recover into (default: the same name as `database`).
+            replace: when recovering a whole database, replace an existing database, which is renamed, not deleted.
+            classes: recover only the records of these classes.
             records: recover only these records.
-            where: of `classes`, only the records that meet this SQL condition in the snapshot. It needs `read`.
-            with_links: also recover missing records that the selected ones link to, up to this depth.
-            on_conflict: for selected records that differ, or that today's schema refuses: `"fail"` (default), `"skip"`
-                or `"overwrite"`.
-            allow_steps: write a part in steps if other clients keep changing the records of its atomic write.
-            dry_run: change nothing. Callers with the right `read` get each change of a part from `watch`.
-            change_limit: in a dry run, report only about this number of changes; 0: all.
+            where: recover only the records of `classes` that match this SQL condition in the snapshot. Requires the
+                `read` right.
+            with_links: also recover missing records that the selected records link to, up to this depth.
+            on_conflict: what to do with selected records that differ from their current version or violate the current
+                schema: `"fail"` (default), `"skip"` or `"overwrite"`.
+            allow_steps: let a partial recovery write in several steps instead of atomically, if other clients keep
+                changing the affected records.
+            dry_run: do not change anything. For a partial recovery, `watch` reports each planned change to callers
+                with the `read` right.
+            change_limit: the approximate maximum number of changes that a dry run reports (default: no limit).
 
         Returns:
-            The handle of the running job. The finished job has its report in `recovery.report`.
+            A handle to the running job. The finished job contains its report in `recovery.report`.
 
         Raises:
-            UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
-            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a part was refused.
-            DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
-            RecoveryUnfinished, FailedAfterChange: a part has ended early, and some of its records may be written.
+            UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: the job was rejected.
+            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a partial recovery was rejected.
+            DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: the job stopped without changing anything.
+            RecoveryUnfinished, FailedAfterChange: a partial recovery stopped early, and may have written some records.
 
         Example:
             >>> before = datetime.now(UTC)
@@ -112,8 +117,10 @@ class AsyncRecoveries(AsyncJobClient):
         )
         if where == "":
             raise arguments.build_argument_error("where", "an SQL condition", where)
-        # An empty list selects nothing. It must not mean the whole database.
-        if classes is not None or records is not None or where is not None or with_links:
+
+        # Compare with None, because an empty list must select nothing rather than the whole database.
+        has_selection = classes is not None or records is not None or where is not None or bool(with_links)
+        if has_selection:
             ids = [
                 arguments.check_record_id(f"records[{index}]", rid).to_proto()
                 for index, rid in enumerate(arguments.check_list("records", records or (), "RIDs"))
@@ -121,7 +128,7 @@ class AsyncRecoveries(AsyncJobClient):
             call.request.selection.CopyFrom(
                 arguments.build_message(
                     RecoverySelection,
-                    classes=arguments.check_list("classes", classes or (), "names of classes"),
+                    classes=arguments.check_list("classes", classes or (), "class names"),
                     records=ids,
                     where=where or "",
                     with_links=with_links,
@@ -142,29 +149,29 @@ class AsyncRecoveries(AsyncJobClient):
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> AsyncJobHandle:
-        """Start the undo of statements or transactions of one database. `run` describes the result.
+        """Start a job that undoes statements or transactions in one database. See `run` for how to follow the job.
 
         Args:
-            *statements: their ids from `snapshot_records.get_history`.
-            since: without ids, undo all statements of `user` or `database` from this time on.
-            until: the end of that period. The default is now, which needs `user`.
-            database: look only in this database.
-            user: look only at the statements of this user.
-            repository: the repository of the archive; empty: the main repository.
-            on_conflict: for later changes and deletions, taken keys and constraints: `"fail"` (default), `"skip"` or
-                `"overwrite"`.
-            allow_steps: as in `run`.
-            dry_run: as in `run`.
-            change_limit: as in `run`.
+            *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
+            since: if no ids are given, undo all statements by `user` or in `database` since this time.
+            until: the end of that period. It defaults to now, in which case `user` is required.
+            database: consider only statements in this database.
+            user: consider only statements by this user.
+            repository: the repository that contains the archive (default: the main repository).
+            on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
+                or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
+            allow_steps: see `run`.
+            dry_run: see `run`.
+            change_limit: see `run`.
 
         Returns:
-            The handle of the running job.
+            A handle to the running job.
 
         Raises:
-            ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the archive lacks the statement or the later changes.
-            UnknownStatement, AmbiguousStatement: no statement has the id, or several.
-            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: it was refused.
-            RecoveryUnfinished, FailedAfterChange: it has ended early. The same undo, run again, does the rest.
+            ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the statement or the later changes are not archived.
+            UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
+            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: the undo was rejected.
+            RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
 
         Example:
             >>> result = shop.command("UPDATE Person SET born = 0")
@@ -196,21 +203,21 @@ class AsyncRecoveries(AsyncJobClient):
         return await super()._start_job(call)
 
     def upload(self, path: str | Path, *, passphrase: str = "") -> AsyncGenerator[models.UploadResponse, None]:
-        """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.
+        """Upload a snapshot file to the coordinator, to recover from it with `run`.
 
-        Keep the iterator open, and read no further, until `run` has started the job. Until then, closing it
-        removes the file.
+        Once you have the `upload_id`, keep the iterator open without advancing it until `run` has started the job.
+        Closing it earlier deletes the uploaded file.
 
         Args:
             path: the snapshot file, on this machine.
             passphrase: the passphrase of an encrypted file.
 
         Yields:
-            Answers with the `received` bytes. Only the last one has an `upload_id`.
+            Progress updates with the number of bytes `received`. Only the last update contains the `upload_id`.
 
         Raises:
             FileUnusable: the file cannot be read.
-            SpoolFull: the coordinator has too many files, or this one is too large for it.
+            SpoolFull: the coordinator is holding too many files, or this file is too large.
 
         Example:
             The file is opened when the iteration begins:

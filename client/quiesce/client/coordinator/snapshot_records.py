@@ -1,6 +1,7 @@
-"""Reads the records of snapshots through a coordinator, without the credentials of the repository.
+"""Reads records from snapshots through a coordinator, so that the caller needs no repository credentials.
 
-`AsyncSnapshotRecords.open` returns a database as it was in one snapshot. SQL on it runs in this process.
+`AsyncSnapshotRecords.open` returns a read-only database as of one snapshot. The coordinator serves its records, and
+SQL queries on them run in the client process.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ if TYPE_CHECKING:
     from quiesce.v1.databases_pb2 import Database
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
-# Each call asks for twice as many pages as the one before, so that a query that ends early has not fetched much.
+# The number of pages per call starts small and doubles, so that a query that stops early fetches little data.
 _FIRST_PAGES = 4
 _MAX_PAGES = 1_024
-# The coordinator may still find this too many. The call is then split.
+# If the coordinator still rejects a call as too large, the call is split in half.
 _IDS_PER_CALL = 1_000
 
 
 class AsyncSnapshotRecords(ServiceClient):
-    """A client for the records in snapshots. An empty `repository` is the main repository."""
+    """Queries snapshots and the history of changes. Available as `AsyncCoordinator.snapshot_records`."""
 
     _timeout_s = 120.0
 
@@ -49,10 +50,10 @@ class AsyncSnapshotRecords(ServiceClient):
         """Return the names of the coordinator's repositories.
 
         Returns:
-            The names that the argument `repository` accepts.
+            The valid values for `repository` arguments.
 
         Raises:
-            NotAllowed: the caller lacks the right `read`.
+            NotAllowed: the caller does not have the `read` right.
 
         Example:
             >>> coordinator.snapshot_records.list_repositories()
@@ -64,13 +65,13 @@ class AsyncSnapshotRecords(ServiceClient):
         """Return the snapshots of this cluster, newest first, with the databases that the user may read.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The snapshots, each with `id`, `databases` and `log_position`.
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> coordinator.snapshot_records.list()[0].databases
@@ -91,20 +92,22 @@ class AsyncSnapshotRecords(ServiceClient):
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 
         Args:
-            snapshot_id: the id, or `latest` for the newest snapshot of all databases. Later backups change nothing.
+            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases. `latest` is
+                resolved once, so later backups do not affect the result.
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
-            source_cluster: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
-            at: with `latest`, open this state, which needs continuous backup. It is a `datetime` with a time zone, or a
-                string such as `"10 minutes ago"`.
+            source_cluster: the name or id of the snapshot's cluster. With `latest`, it defaults to this cluster.
+            at: with `latest`, the point in time to open: a timezone-aware `datetime`, or a string such as
+                `"10 minutes ago"`. Requires continuous backup.
 
         Returns:
-            A read-only database, whose method `query` runs SQL.
+            A read-only database. Use its `query` method to run SQL.
 
         Raises:
-            OutsideRecoveryWindow: the archive does not have the target.
-            UnknownSnapshot, UnknownDatabase: there is no such snapshot, or it lacks the database.
-            NotAllowed: the user lacks `read` in the database, or `restore` for a snapshot of another cluster.
+            OutsideRecoveryWindow: the archive does not cover the requested point in time.
+            UnknownSnapshot, UnknownDatabase: the snapshot does not exist, or does not contain the database.
+            NotAllowed: the user needs the `read` right on the database, or the `restore` right to open a snapshot of
+                another cluster.
 
         Example:
             >>> earlier = coordinator.snapshot_records.open("latest", "shop")
@@ -134,26 +137,26 @@ class AsyncSnapshotRecords(ServiceClient):
         limit: int = 0,
         repository: str = "",
     ) -> models.GetHistoryResponse:
-        """Return the statements that have changed a database, newest first. It needs continuous backup.
+        """Return the statements that changed a database, newest first. Requires continuous backup.
 
         Args:
             database: the name that the database had at the time.
-            record: return the versions of this record, and no statements.
-            since: only from this time on.
-            until: only up to this time.
-            user: only what this user has written.
-            class_name: only statements that have changed records of this class.
-            min_records: only statements that have changed at least so many records.
-            limit: return at most this many (default: 20). `more` in the result says whether there are earlier ones.
+            record: return the versions of this record instead of statements.
+            since: include only changes since this time.
+            until: include only changes up to this time.
+            user: include only changes made by this user.
+            class_name: include only statements that changed records of this class.
+            min_records: include only statements that changed at least this many records.
+            limit: the maximum number of results (default: 20). The result's `more` field is true if older ones exist.
             repository: the name of the repository in the coordinator's configuration.
 
         Returns:
-            The history. Each of its `statements` has `id`, `user`, `first_time`, `description`, and the numbers of
-            `created`, `updated` and `deleted` records. With `record`, it has `versions` instead.
+            The history. Each of its `statements` contains `id`, `user`, `first_time`, `description`, and counts of
+            `created`, `updated` and `deleted` records. With `record`, the history contains `versions` instead.
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
-            HistoryTimeout: the search takes too long.
+            HistoryTimeout: the search timed out.
 
         Example:
             >>> history = coordinator.snapshot_records.get_history("shop", since=datetime.now(UTC) - timedelta(hours=1))
@@ -176,14 +179,14 @@ class AsyncSnapshotRecords(ServiceClient):
 
 
 class AsyncServedDatabase:
-    """A database as it was in one snapshot. Its reads raise SnapshotDeleted after the snapshot was deleted.
+    """A read-only database as of one snapshot. If the snapshot is deleted, further reads raise SnapshotDeleted.
 
     Attributes:
-        snapshot: the id, the log position with its time, and the cluster of the snapshot.
-        point: the position and the time that `at` means; None without `at`.
-        definition: the schema, with the numbers of records.
-        manifest: the snapshot's manifest, reduced to this database.
-        from_encrypted_repository: whether the snapshot is stored with encryption.
+        snapshot: the snapshot's id, log position, time and cluster.
+        point: the log position and time that `at` resolved to, or None if `at` was not given.
+        definition: the schema, including record counts.
+        manifest: the snapshot's manifest, restricted to this database.
+        from_encrypted_repository: whether the snapshot is encrypted in its repository.
     """
 
     def __init__(
@@ -200,24 +203,24 @@ class AsyncServedDatabase:
     async def query(
         self, statement: str | Select, parameters: SqlParameters | None = None
     ) -> AsyncGenerator[Row, None]:
-        """Run a SELECT as `AsyncDatabase.query` does. A snapshot has no indexes, so a condition scans its class.
+        """Run a SELECT, like `AsyncDatabase.query`. Snapshots have no indexes, so a WHERE clause scans the class.
 
         Args:
-            statement: the SELECT.
-            parameters: a list of values for `?`, or a dict for `:name`.
+            statement: the SQL query.
+            parameters: a list of values for `?` placeholders, or a dict for `:name` placeholders.
 
         Yields:
             The rows.
 
         Raises:
-            SnapshotReadOnly, IndexNotInSnapshot: the statement changes something, or its target is an index.
+            SnapshotReadOnly, IndexNotInSnapshot: the statement tries to write, or selects from an index.
 
         Example:
             >>> earlier = coordinator.snapshot_records.open("latest", "shop")
             >>> [row["born"] for row in earlier.query("SELECT born FROM Person WHERE name = ?", ["Ada"])]
             [1815]
         """
-        # The SQL engine takes long to import.
+        # Deferred, because the SQL engine is slow to import.
         from quiesce.client.sql.statements import StatementThread
 
         thread = StatementThread()
@@ -227,7 +230,7 @@ class AsyncServedDatabase:
                 yield row
 
     async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
-        """Send a request about this database."""
+        """Fill in the request fields that identify this database and recovery point, and send the call."""
         request = call.request
         request.repository = self._repository
         request.snapshot_id = self.snapshot.id
@@ -235,11 +238,11 @@ class AsyncServedDatabase:
         request.max_response_bytes = MESSAGE_BYTES
         if self.point is not None:
             request.until.CopyFrom(self.point.proto.position)
-        return await self._client._call(call)  # noqa: SLF001  one library
+        return await self._client._call(call)  # noqa: SLF001  internal to this library
 
 
 class ServedDatabase:
-    """The blocking form of AsyncServedDatabase. It is also a `PointDatabase`, for comparisons and snapshot files."""
+    """The blocking version of AsyncServedDatabase. It also implements `PointDatabase`, for diffs and snapshot files."""
 
     def __init__(self, database: AsyncServedDatabase, loop: CoroutineRunner) -> None:
         self.snapshot = database.snapshot
@@ -252,17 +255,17 @@ class ServedDatabase:
         self._pages: list[PageSummary] | None = None
 
     def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Generator[Row]:
-        """Run a SELECT, and yield its rows. A snapshot has no indexes, so a condition scans its class.
+        """Run a SELECT and yield its rows. Snapshots have no indexes, so a WHERE clause scans the class.
 
         Args:
-            statement: the SELECT.
-            parameters: a list of values for `?`, or a dict for `:name`.
+            statement: the SQL query.
+            parameters: a list of values for `?` placeholders, or a dict for `:name` placeholders.
 
         Yields:
             The rows.
 
         Raises:
-            SnapshotReadOnly, IndexNotInSnapshot: the statement changes something, or its target is an index.
+            SnapshotReadOnly, IndexNotInSnapshot: the statement tries to write, or selects from an index.
 
         Example:
             >>> earlier = coordinator.snapshot_records.open("latest", "shop")
@@ -273,10 +276,11 @@ class ServedDatabase:
         from quiesce.sql.point_queries import query_point_database
         from quiesce.sql.public_results import convert_rows
 
-        return convert_rows(query_point_database(self, parse_argument(statement, *split_parameters(parameters))))
+        values, named = split_parameters(parameters)
+        return convert_rows(query_point_database(self, parse_argument(statement, values, named)))
 
     def list_pages(self) -> Sequence[PageSummary]:
-        """Return the pages that have records, in the order of their record ids."""
+        """Return the non-empty pages in record id order. The list is fetched once and then cached."""
         pages: list[PageSummary] = []
         while self._pages is None:
             response = self._call(rpc.SnapshotRecords.ListPages(skip=len(pages)))
@@ -286,66 +290,75 @@ class ServedDatabase:
         return self._pages
 
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[records_pb2.Record]]:
-        """Yield the records of pages. `PointDatabase.read_pages` has the details."""
+        """Yield the records of the given pages, in batches that never span two pages. See `PointDatabase.read_pages`.
+
+        A response may stop in the middle of a page. The next request then starts with that page, and skips the records
+        that were already received.
+        """
         unrequested = iter(pages)
         pending = deque[PageSummary]()
         # The number of records of the first pending page that were already yielded.
-        done = 0
+        page_offset = 0
         page_count = _FIRST_PAGES
         while True:
             pending += islice(unrequested, page_count - len(pending))
             if not pending:
                 return
             requested = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in pending]
-            call = rpc.SnapshotRecords.ReadPages(pages=requested, skip=done)
+            call = rpc.SnapshotRecords.ReadPages(pages=requested, skip=page_offset)
             records = self._call(call).records
             if not records:
-                raise QuiesceError(detail=f"the coordinator has sent no record of page {pending[0][:2]}")
+                page_id = (pending[0].cluster, pending[0].page)
+                raise QuiesceError(detail=f"the coordinator returned no records for page {page_id}")
+
+            # The response is a flat list. Split it at the page boundaries, using each page's record count.
             start = 0
             while start < len(records):
-                batch = records[start : start + pending[0].records - done]
-                start = start + len(batch)
-                done = done + len(batch)
-                if done == pending[0].records:
+                remaining_in_page = pending[0].records - page_offset
+                batch = records[start : start + remaining_in_page]
+                start += len(batch)
+                page_offset += len(batch)
+                if page_offset == pending[0].records:
                     pending.popleft()
-                    done = 0
+                    page_offset = 0
                 yield batch
             page_count = min(2 * page_count, _MAX_PAGES)
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[records_pb2.Record]:
-        """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
+        """Return the records in the given order, omitting any that do not exist. See `PointDatabase.get_records`."""
         valid_ids = [
             (cluster, position) for cluster, position in ids if 0 <= cluster < 1 << 32 and 0 <= position < 1 << 64
         ]
-        # In this order, the ids of a page are in the same call.
-        distinct = sorted(set(valid_ids))
-        records = {
-            (record.cluster, record.position): record
-            for start in range(0, len(distinct), _IDS_PER_CALL)
-            for record in self._fetch_records(distinct[start : start + _IDS_PER_CALL])
-        }
+        # Sorting keeps the ids of a page together in the same call.
+        distinct_ids = sorted(set(valid_ids))
+        records: dict[tuple[int, int], records_pb2.Record] = {}
+        for start in range(0, len(distinct_ids), _IDS_PER_CALL):
+            for record in self._fetch_records(distinct_ids[start : start + _IDS_PER_CALL]):
+                records[record.cluster, record.position] = record
         return [records[rid] for rid in valid_ids if rid in records]
 
     def _fetch_records(self, ids: Sequence[tuple[int, int]]) -> Sequence[records_pb2.Record]:
+        """Fetch records by id, splitting the request in half whenever it is too large."""
         record_ids = [records_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]
         try:
             return self._call(rpc.SnapshotRecords.Get(ids=record_ids)).records
         except ReadTooLarge:
             if len(ids) == 1:
                 raise
-        return [*self._fetch_records(ids[: len(ids) // 2]), *self._fetch_records(ids[len(ids) // 2 :])]
+        middle = len(ids) // 2
+        return [*self._fetch_records(ids[:middle]), *self._fetch_records(ids[middle:])]
 
     def read_segments(self) -> Iterator[messages.SnapshotSegment]:
-        """Yield everything that the snapshot has of this database, as it is stored, in the order of the page table."""
+        """Yield all of this database's segments exactly as the snapshot stores them, in page table order."""
         if self.point is not None:
-            raise InvalidRequest(detail="only a snapshot has stored segments, so open it without `at`")
-        done = 0
+            raise InvalidRequest(detail="segments can only be read from a snapshot. Open the database without `at`")
+        received_count = 0
         while True:
-            response = self._call(rpc.SnapshotRecords.ReadSegments(skip=done))
+            response = self._call(rpc.SnapshotRecords.ReadSegments(skip=received_count))
             yield from response.segments
-            done += len(response.segments)
-            if done >= response.total:
+            received_count += len(response.segments)
+            if received_count >= response.total:
                 return
 
     def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
-        return self._loop.run(self._database._call(call))  # noqa: SLF001  one library
+        return self._loop.run(self._database._call(call))  # noqa: SLF001  internal to this library

@@ -21,7 +21,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 class AsyncSnapshots(ServiceClient):
-    """A client for the snapshots in repositories. An empty `repository` is the main repository."""
+    """Manages the snapshots in the coordinator's repositories. Available as `AsyncCoordinator.snapshots`."""
 
     _timeout_s = 60.0
 
@@ -29,14 +29,14 @@ class AsyncSnapshots(ServiceClient):
         """Return the snapshots in a repository.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`, `verified`
             (a time or None) and `pinned` (the reason, or empty).
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> newest = max(coordinator.snapshots.list(), key=lambda snapshot: snapshot.started)
@@ -58,19 +58,20 @@ class AsyncSnapshots(ServiceClient):
         """Return one snapshot with its manifest.
 
         Args:
-            snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-            repository: the repository; empty: the main repository.
-            source_cluster: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
-            at: return the snapshot from which this state is restored, with `point`. It is a `datetime` with a time
-                zone, or a string such as `"10 minutes ago"`.
-            with_window: also return `sole_base_end`, which says what the recovery window loses with the snapshot.
+            snapshot_id: the snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster.
+            repository: the repository (default: the main repository).
+            source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+            at: return the base snapshot for restoring to this point in time, and the resolved position in `point`.
+                Pass a timezone-aware `datetime`, or a string such as `"10 minutes ago"`.
+            with_window: also return `sole_base_end`, which shows how much of the recovery window would be lost
+                without this snapshot.
 
         Returns:
             The snapshot with the fields that `list` returns, and `manifest` as a JSON string.
 
         Raises:
-            UnknownSnapshot, OutsideRecoveryWindow: there is no such snapshot, or no such target.
-            SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several lineages.
+            UnknownSnapshot, OutsideRecoveryWindow: the snapshot does not exist, or `at` is outside the recovery window.
+            SeveralClusters: `latest` is ambiguous, because the repository contains snapshots of several lineages.
 
         Example:
             >>> coordinator.snapshots.get("latest").records
@@ -96,15 +97,15 @@ class AsyncSnapshots(ServiceClient):
         """Read and check every object of a snapshot, and return the totals.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
-            on_progress: called with each report. It runs in the event loop of the client, and must not block.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
+            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
         Returns:
-            The last report, with `pages_done` and `bytes_read`.
+            The final progress update, with `pages_done` and `bytes_read`.
 
         Raises:
-            DamagedObject: it names the first damaged object.
+            DamagedObject: the snapshot is damaged. The error identifies the first damaged object.
 
         Example:
             >>> coordinator.snapshots.verify("latest").done
@@ -127,38 +128,38 @@ class AsyncSnapshots(ServiceClient):
         until: str | ChangePosition | None = None,
         on_progress: Callable[[models.RestoreProgress], object] | None = None,
     ) -> models.RestorePlan:
-        """Restore a snapshot into nodes that were started for a restore, and return the plan that was followed.
+        """Create a new cluster by restoring a snapshot onto empty nodes that are waiting for a restore.
 
-        The nodes form a new cluster. After a failure, call this again with the same arguments. The nodes keep what
-        they have downloaded, and those that have not finished join the cluster of the others.
+        If the restore fails, call this method again with the same arguments. The nodes keep the data that they already
+        downloaded, and nodes that did not finish join the cluster that the other nodes formed.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            members: the address of each new node, by its id.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            members: the addresses of the new nodes, by node id.
+            repository: the repository name (default: the main repository).
             exclude_databases: the databases to leave out.
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
-            staging: leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster.
-            standby: the new cluster follows the archive, and refuses writes.
+            staging: leave out the users, and reject nodes that trust a certificate authority of the original cluster.
+            standby: create a read-only standby that follows the archive.
             until: also restore the archived changes up to this log position. `get` with `at` returns it as
                 `point.position`.
-            on_progress: called with each report. It runs in the event loop of the client, and must not block.
+            on_progress: called with each progress update. It runs in the client's event loop, and must not block.
 
         Returns:
-            The plan, which says whether the new cluster has the users of the snapshot.
+            The plan that was executed. It shows whether the new cluster includes the users from the snapshot.
 
         Raises:
-            RestoreIncomplete: only some nodes have finished. The error says whether their cluster serves.
+            RestoreIncomplete: only some of the nodes finished. The error states whether the new cluster is serving.
             RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
-            RestoreDiffers: some nodes have finished an earlier restore, with other arguments.
+            RestoreDiffers: some nodes already completed an earlier restore with different arguments.
 
         Example:
-            The nodes must be empty, so those of a running cluster are refused:
+            The nodes must be empty, so a node of a running cluster is rejected:
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
+            quiesce.errors.QuiesceError: Node 1 at ... already contains data. ...
         """
         exclusions = arguments.build_message(
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
@@ -167,9 +168,9 @@ class AsyncSnapshots(ServiceClient):
             snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
         )
         stream = stream_models(self._stream(rpc.Snapshots.Restore.with_request(request)), models.RestoreProgress)
-        last = (await _read_to_end(stream, on_progress)).proto
-        last.plan.point_manifest = last.point_manifest
-        return models.RestorePlan.from_proto(last.plan)
+        final_progress = (await _read_to_end(stream, on_progress)).proto
+        final_progress.plan.point_manifest = final_progress.point_manifest
+        return models.RestorePlan.from_proto(final_progress.plan)
 
     async def plan_restore(
         self,
@@ -184,31 +185,31 @@ class AsyncSnapshots(ServiceClient):
         standby: bool = False,
         until: str | ChangePosition | None = None,
     ) -> models.RestorePlan:
-        """Make the checks of `restore` that read no records, and return its plan. This changes nothing.
+        """Perform a dry run of `restore`: run the checks that do not need to read records, and return the plan.
 
         Args:
-            snapshot_id: as in `restore`.
-            members: as in `restore`.
-            repository: as in `restore`.
-            exclude_databases: as in `restore`.
-            exclude_indexes: as in `restore`.
-            exclude_users: as in `restore`.
-            staging: as in `restore`.
-            standby: as in `restore`.
-            until: as in `restore`.
+            snapshot_id: see `restore`.
+            members: see `restore`.
+            repository: see `restore`.
+            exclude_databases: see `restore`.
+            exclude_indexes: see `restore`.
+            exclude_users: see `restore`.
+            staging: see `restore`.
+            standby: see `restore`.
+            until: see `restore`.
 
         Returns:
-            The plan, which says whether the new cluster would have the users of the snapshot.
+            The plan. It shows whether the new cluster would include the users from the snapshot.
 
         Raises:
-            QuiesceError: `restore` would be refused with this error.
+            QuiesceError: `restore` would fail with this error.
 
         Example:
-            The nodes must be empty, so those of a running cluster are refused:
+            The nodes must be empty, so a node of a running cluster is rejected:
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
+            quiesce.errors.QuiesceError: Node 1 at ... already contains data. ...
         """
         exclusions = arguments.build_message(
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
@@ -219,17 +220,17 @@ class AsyncSnapshots(ServiceClient):
         return models.RestorePlan.from_proto(await self._call(rpc.Snapshots.PlanRestore.with_request(request)))
 
     async def accept_loss(self, *, repository: str = "", dry_run: bool = False) -> models.OtherSnapshots:
-        """Accept a LineageConflict or a shortened recovery window. Return the snapshots of other lineages.
+        """Acknowledge a LineageConflict or a shortened recovery window.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
-            dry_run: only report, and change nothing.
+            repository: the repository name (default: the main repository).
+            dry_run: report the result without changing anything.
 
         Returns:
-            The `count` of those snapshots, and their `cluster_ids`.
+            The `count` of snapshots that belong to other lineages, and their `cluster_ids`.
 
         Raises:
-            RepositoryUnreachable: the repository does not answer.
+            RepositoryUnreachable: the repository cannot be reached.
 
         Example:
             >>> coordinator.snapshots.accept_loss(dry_run=True).count
@@ -241,22 +242,22 @@ class AsyncSnapshots(ServiceClient):
     async def hand_over(
         self, source_cluster: str, *, repository: str = "", dry_run: bool = False
     ) -> models.OtherSnapshots:
-        """Let the policies of the cluster apply their rules to the snapshots of another cluster, and return these.
+        """Place another cluster's snapshots under the retention rules of this cluster's policies.
 
         Args:
-            source_cluster: the name or the id of the other cluster.
-            repository: the name of the repository; empty: the main repository.
-            dry_run: only report, and change nothing.
+            source_cluster: the name or id of the other cluster.
+            repository: the repository name (default: the main repository).
+            dry_run: report the result without changing anything.
 
         Returns:
-            The `count` of those snapshots, and their `policies`.
+            The `count` of affected snapshots, and their `policies`.
 
         Raises:
-            UnknownSnapshot, SeveralClusters: `source_cluster` does not mean exactly one other cluster with snapshots.
-            NotAllowed: a snapshot is outside the lineage of this cluster, and the caller lacks the right `purge`.
+            UnknownSnapshot, SeveralClusters: `source_cluster` does not match exactly one other cluster with snapshots.
+            NotAllowed: a snapshot belongs to another lineage, and the caller does not have the `purge` right.
 
         Example:
-            This repository has no snapshots of another cluster:
+            The call fails if the repository contains no snapshots of that cluster:
 
             >>> coordinator.snapshots.hand_over("old-production", dry_run=True)
             Traceback (most recent call last):
@@ -266,11 +267,11 @@ class AsyncSnapshots(ServiceClient):
         return models.OtherSnapshots.from_proto(await self._call(call))
 
     async def explain(self, snapshot_id: str, *, repository: str = "") -> models.SnapshotExplanation:
-        """Return why a snapshot is kept or will be removed.
+        """Explain why retention keeps a snapshot, or will remove it.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The snapshot's `policy`, and the `decision` with `keep` and `reasons`.
@@ -286,18 +287,18 @@ class AsyncSnapshots(ServiceClient):
         return models.SnapshotExplanation.from_proto(response)
 
     async def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> None:
-        """Remove a snapshot.
+        """Delete a snapshot.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
-            force: also delete the last snapshot of a cluster or a policy.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
+            force: delete the snapshot even if it is the last one of its cluster or policy.
 
         Raises:
             UnknownSnapshot: no snapshot has this id.
             SnapshotPinned: the snapshot is pinned, or is being read.
             LastSnapshot: it is the last undamaged snapshot of its cluster or its policy, and `force` is not set.
-            NotAllowed: the deletion needs `force`, and the caller lacks the right `purge`.
+            NotAllowed: the deletion needs `force`, and the caller does not have the `purge` right.
 
         Example:
             >>> job = coordinator.backups.create(databases=["shop"]).wait()
@@ -309,10 +310,10 @@ class AsyncSnapshots(ServiceClient):
         """Protect a snapshot from removal until it is unpinned, and return its id.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            reason: why the snapshot must stay. Lists show it as `pinned`.
-            by: who asks for the pin.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            reason: why the snapshot must be kept. Snapshot lists show this in the `pinned` field.
+            by: who is requesting the pin.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The id of the snapshot.
@@ -329,17 +330,17 @@ class AsyncSnapshots(ServiceClient):
         return (await self._call(call)).snapshot_id
 
     async def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
-        """Remove the pins that `pin` has added to a snapshot, and return their number. Needs the right `purge`.
+        """Remove all pins that `pin` added to a snapshot. Requires the `purge` right.
 
         Args:
-            snapshot_id: the id of the snapshot, or `latest`.
-            repository: the name of the repository; empty: the main repository.
+            snapshot_id: the snapshot id, or `latest`.
+            repository: the repository name (default: the main repository).
 
         Returns:
             The number of removed pins.
 
         Raises:
-            NotAllowed: the caller lacks the right `purge`.
+            NotAllowed: the caller does not have the `purge` right.
 
         Example:
             >>> snapshot_id = coordinator.snapshots.pin("latest", "before the upgrade")
@@ -351,17 +352,17 @@ class AsyncSnapshots(ServiceClient):
     async def list_repositories(
         self, repository: str = "", *, measure: bool = False
     ) -> builtins.list[models.RepositoryStatus]:
-        """Return the expected and the actual protection of one repository of the coordinator; empty: of all.
+        """List the coordinator's repositories, with their expected and actual protection (encryption and locking).
 
         Args:
-            repository: the name of one repository; empty: all.
+            repository: list only this repository (default: all repositories).
             measure: also count the stored bytes.
 
         Returns:
             The repositories, each with `name`, `address`, `expected` and `actual`.
 
         Raises:
-            NotAllowed: the caller lacks the right `monitor`.
+            NotAllowed: the caller does not have the `monitor` right.
 
         Example:
             >>> [repository.name for repository in coordinator.snapshots.list_repositories()]
@@ -371,11 +372,11 @@ class AsyncSnapshots(ServiceClient):
         return [models.RepositoryStatus.from_proto(status) for page in pages for status in page.repositories]
 
     async def accept_repository(self, repository: str, actual: models.RepositoryProtection) -> models.RepositoryStatus:
-        """Make the cluster remember a changed repository. `actual` comes from `list_repositories`.
+        """Accept a change to a repository's identity or protection, so that the cluster expects it from now on.
 
         Args:
-            repository: the name of the repository; empty: the main repository.
-            actual: the protection that you have checked and accept.
+            repository: the repository name (default: the main repository).
+            actual: the protection that you reviewed and accept, as reported by `list_repositories`.
 
         Returns:
             The new status of the repository.
@@ -395,7 +396,7 @@ class AsyncSnapshots(ServiceClient):
 
 
 async def _read_to_end(stream: AsyncGenerator[ModelT, None], on_progress: Callable[[ModelT], object] | None) -> ModelT:
-    """Read a stream of progress, and return its last message."""
+    """Pass each progress update to `on_progress`, and return the last update."""
     async with contextlib.aclosing(stream):
         async for response in stream:
             if on_progress is not None:
@@ -413,6 +414,7 @@ def _build_restore_request(
     staging: bool,
     standby: bool,
 ) -> snapshots_pb2.RestoreSnapshotRequest:
+    """Validate the arguments of `restore` or `plan_restore`, and build the request that both of them send."""
     if not isinstance(members, Mapping):
         raise arguments.build_argument_error("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
     return arguments.build_message(

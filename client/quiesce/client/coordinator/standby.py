@@ -17,18 +17,18 @@ _log = logging.getLogger(__name__)
 
 
 class AsyncStandby(ServiceClient):
-    """A client for switchover and failover. After any error, a call can be repeated."""
+    """Performs switchovers and failovers. Every call is safe to retry after an error."""
 
     _timeout_s = 60.0
 
     async def expect(self, count: int = 1) -> None:
-        """Declare on the primary how many standbys must report to it. 0 ends the reports and their alarms.
+        """Set the number of standbys that are expected to report to this primary.
 
         Args:
-            count: the number of standbys.
+            count: the number of standbys. 0 turns off the reports and the related alarms.
 
         Raises:
-            NotAllowed: the caller lacks the right for this call.
+            NotAllowed: the caller does not have the required right.
 
         Example:
             >>> coordinator.standby.expect(0)
@@ -38,19 +38,19 @@ class AsyncStandby(ServiceClient):
     async def demote(
         self, *, force: bool = False, wait: Duration = 60.0, on_warning: Callable[[str], object] = _log.warning
     ) -> str:
-        """Wait until a standby has caught up, make the primary refuse writes, and return the token for `promote`.
+        """Start a switchover: wait for a standby to catch up, then make the primary read-only.
 
         Args:
-            force: stop the writes without that check.
-            wait: the maximum time for the check, during which writes continue.
-            on_warning: gets a sentence for each standby that is not ready, or if none could be checked.
+            force: stop accepting writes without waiting for a standby.
+            wait: how long to wait for a standby to catch up. The primary keeps accepting writes in the meantime.
+            on_warning: called with a message for each standby that is not ready, or if no standby could be checked.
 
         Returns:
-            The token that lets the standby check that it has all writes.
+            The token to pass to `promote`. The standby uses it to verify that it has applied every write.
 
         Raises:
-            SwitchoverNotReady: no standby has caught up. If none is declared: a repository lacks changes.
-            RoleChangeRefused: the cluster is a standby, or has no continuous backup.
+            SwitchoverNotReady: no standby caught up in time or, if none is expected, a repository is missing changes.
+            RoleChangeRefused: the cluster is a standby, or continuous backup is not enabled.
 
         Example:
             This cluster has no standby, so the example cancels the switchover:
@@ -72,7 +72,7 @@ class AsyncStandby(ServiceClient):
             force: accept writes even if a standby was promoted. The two clusters then diverge.
 
         Returns:
-            The state of the replication, with the cluster's `role`.
+            The replication status, including the cluster's `role`.
 
         Raises:
             StandbyWasPromoted: a standby has taken over, and `force` is not set.
@@ -94,33 +94,33 @@ class AsyncStandby(ServiceClient):
         dry_run: bool = False,
         wait: Duration = 60.0,
     ) -> models.PromoteResponse:
-        """Make a standby accept writes.
+        """Promote a standby to primary, so that it accepts writes.
 
         Args:
-            after: for a switchover, the token of `demote`.
-            force: for a failover. Writes that are in no readable repository are lost.
-            without_catch_up: with `force`, also give up the changes that the standby has not applied.
+            after: perform a switchover, using the token that `demote` returned.
+            force: perform a failover. Writes that did not reach a repository that the standby can read are lost.
+            without_catch_up: with `force`, also discard the archived changes that the standby has not applied yet.
             allow_obsolete: with `force`, promote even if another cluster has replaced the primary.
-            dry_run: with `force`, only look into the repositories, and return the `warnings`.
-            wait: the maximum time to catch up.
+            dry_run: with `force`, only inspect the repositories and return the `warnings`.
+            wait: how long to wait for the standby to catch up.
 
         Returns:
             The new state in `replication`, with `warnings` and the names of the `paused_policies`.
 
         Raises:
             StandbyObsolete: another standby was promoted, or the primary was restored.
-            StandbyNotReady: it has not caught up, or cannot read the end of the archive.
-            RoleChangeRefused, StandbyWasPromoted: the token is wrong or cancelled, or another standby has used it.
+            StandbyNotReady: the standby has not caught up, or cannot read the end of the archive.
+            RoleChangeRefused, StandbyWasPromoted: the token is invalid, was cancelled, or was used by another standby.
 
         Example:
-            Call this on the coordinator of the standby. A primary refuses it:
+            Call this on the standby's coordinator. On a primary, it fails:
 
             >>> coordinator.standby.promote(force=True)
             Traceback (most recent call last):
-            quiesce.errors.RoleChangeRefused: The role of the cluster was not changed: this cluster is no standby. ...
+            quiesce.errors.RoleChangeRefused: Cannot change the cluster's role: this cluster is not a standby. ...
         """
         if after and force:
-            raise arguments.build_argument_error("after", "empty with `force`", after)
+            raise arguments.build_argument_error("after", "empty when `force` is set", after)
         call = rpc.Standby.Promote(
             force=force,
             without_catch_up=without_catch_up,
@@ -130,5 +130,5 @@ class AsyncStandby(ServiceClient):
         )
         if after:
             call.request.after.CopyFrom(WatchToken(after).to_message())
-        # A failover also waits for repositories that do not answer.
+        # Allow twice the wait time, because a failover also waits for unreachable repositories.
         return models.PromoteResponse.from_proto(await self._call(call, extra_s=2 * call.request.wait_ms / 1000))

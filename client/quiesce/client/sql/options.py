@@ -1,4 +1,4 @@
-"""The deadline and the consistency of one SQL statement, which apply to all the requests that it sends."""
+"""The deadline and read consistency of one SQL statement, which apply to every request that it sends."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True, slots=True)
 class StatementOptions:
-    """The keyword arguments of `query` and `command`. The statement's time starts when this object is created."""
+    """The keyword arguments of `query` and `command`. The timeout starts when this object is created."""
 
-    # None: the statement may take any time, and each request has the client's timeout.
+    # If None, there is no overall limit, and the client's timeout applies to each request.
     timeout_s: float | None = None
     stale: bool = False
     min_index: int = 0
@@ -27,11 +27,12 @@ class StatementOptions:
 
     @classmethod
     def start(cls, timeout: arguments.Duration | None, *, stale: bool = False, min_index: int = 0) -> StatementOptions:
-        """Check the arguments of a statement that starts now."""
-        return cls(None if timeout is None else arguments.to_seconds("timeout", timeout), stale, min_index)
+        """Validate the arguments of a statement and start its timeout."""
+        timeout_s = None if timeout is None else arguments.to_seconds("timeout", timeout)
+        return cls(timeout_s, stale, min_index)
 
     def check_remaining_s(self) -> float | None:
-        """Return the seconds that are left, or None if there is no deadline. Raises StatementTimeout."""
+        """Return the remaining seconds, or None if there is no deadline. Raise StatementTimeout if it has passed."""
         if self.timeout_s is None:
             return None
         remaining_s = self.started_s + self.timeout_s - time.monotonic()
@@ -40,7 +41,7 @@ class StatementOptions:
         return remaining_s
 
     async def run_before_deadline(self, read: Callable[[], Awaitable[Result]]) -> Result:
-        """Return the result of a read, or cancel it at the deadline. Raises StatementTimeout."""
+        """Return the result of a read, or cancel it at the deadline and raise StatementTimeout."""
         try:
             async with asyncio.timeout(self.check_remaining_s()):
                 return await read()

@@ -1,7 +1,7 @@
-"""Queries that need only one read of an index. They open no view, which would cost more than the read.
+"""A fast path for queries that need only one index read. It skips opening a view, which would cost more than the read.
 
-Such a query is planned with the definition that an earlier view has brought. The node answers its read only if this
-definition is still the current one. So definition and records belong to one state, as in a view.
+Such a query is planned with the database definition that was cached from an earlier view. The node serves the read only
+if that definition is still current, so the schema and the records are as consistent as they would be in a view.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import LookupRequest, ReadRangesRequest
 
-# The rows wait in memory until the query has ended without a second read.
+# Rows are buffered until the query finishes, because a second read would force it to restart with a view.
 _MAX_ROWS = 1_000
 _MAX_ROW_BYTES = 4 << 20
 
 
 class ViewNeeded(Exception):
-    """A query cannot be answered with one read. It has delivered nothing, and must begin again with a view."""
+    """A query cannot be completed with one read. It has not returned any rows yet, and must restart with a view."""
 
 
 class KnownDefinition(NamedTuple):
-    """The definition of a database in an earlier view. Its numbers of records are out of date."""
+    """A database definition cached from an earlier view. Its record counts may be out of date."""
 
     schema: Schema
     digest: bytes
 
     @classmethod
     def from_view(cls, database: Database, digest: bytes) -> KnownDefinition:
-        """Keep a copy of a definition, because the statement of the view may change its own."""
+        """Copy a view's definition, because the statement that uses the view may modify the original."""
         return cls(Schema(copy.deepcopy(database)), digest)
 
 
 def may_need_one_read(select: Select) -> bool:
-    """Guess whether one read of an index can answer a query. A wrong guess only costs time."""
+    """Guess whether a single index read can satisfy a query. A wrong guess only costs time."""
     return (
         isinstance(select.target, ClassTarget)
         and (select.where is not None or bool(select.order_by))
@@ -57,25 +57,27 @@ def _reads_other_records(node: object) -> bool:
 
 
 class SingleRead:
-    """Stands for a NodeView, but allows only one read of an index. All other reads raise ViewNeeded.
+    """A stand-in for NodeView that allows a single index read. Any other read raises ViewNeeded.
 
     Args:
-        definition: what the query is planned with.
-        send: sends a request to any node that serves, and returns the answer.
+        definition: the cached definition that the query is planned with.
+        send: sends a request to any serving node and returns the response.
     """
 
     def __init__(self, definition: KnownDefinition, send: Callable[[Any, Any], Awaitable[Any]]) -> None:
         self._definition = definition
         self._send = send
-        self._has_sent = self._is_confirmed = False
+        self._has_sent = False
+        # Whether the node has confirmed that the cached definition is current.
+        self._is_confirmed = False
         self._call_error: QuiesceError | None = None
 
     def collect_rows(self, run_query: Callable[[], Iterable[SqlRow]]) -> list[SqlRow]:
-        """Return all rows of a query that reads through this object.
+        """Run a query that reads through this object, and return all of its rows.
 
         Raises:
-            ViewNeeded: the query needs more reads, or its definition is not confirmed.
-            QuiesceError: the read has failed, or the query has failed with the current definition.
+            ViewNeeded: the query needs more reads, its result is too large, or the cached definition may be outdated.
+            QuiesceError: the read failed, or the query failed even though the definition is current.
         """
         rows = []
         size_bytes = 0
@@ -88,12 +90,13 @@ class SingleRead:
         except QuiesceError as error:
             if self._is_confirmed or error is self._call_error:
                 raise
+            # An outdated definition may have caused the error, so fall back to a view.
         if not self._is_confirmed:
             raise ViewNeeded
         return rows
 
     async def call_unary(self, select_method: Any, request: Any) -> Any:
-        """Send the only read."""
+        """Send the query's one index read, and check that the cached definition is still current."""
         if self._has_sent or not isinstance(request, LookupRequest | ReadRangesRequest):
             raise ViewNeeded
         self._has_sent = True
@@ -110,5 +113,5 @@ class SingleRead:
         return response
 
     def call_stream(self, select_method: Any, request: Any) -> NoReturn:  # noqa: ARG002
-        """Refuse a scan."""
+        """Raise ViewNeeded, because a scan always requires a view."""
         raise ViewNeeded

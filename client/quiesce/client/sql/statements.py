@@ -1,8 +1,9 @@
-"""SQL for the clients: connects `quiesce.sql`, which runs in this process, to the cluster.
+"""Connects the SQL engine, `quiesce.sql`, which runs in the client process, to the cluster.
 
-`quiesce.sql` is synchronous. In a blocking client it runs in the caller's thread, in an asynchronous client in a worker
-thread. Either way its reads run in the client's event loop. All reads of a query go to one view on one node, unless
-it has only one read.
+The engine is synchronous. A blocking client runs it in the caller's thread, and an asynchronous client runs it in a
+worker thread (`StatementThread`). In both cases, the requests that it sends run in the client's event loop.
+
+All reads of a query go to one consistent view on one node (`NodeView`), except on the fast path in `single_reads`.
 """
 
 from __future__ import annotations
@@ -51,16 +52,16 @@ if TYPE_CHECKING:
 MAX_LOOKUP_RECORDS = 10_000
 _RANGE_REQUEST_BYTES = 512 << 10
 _OPERATION = "the query"
-# The worker thread delivers rows in steps: at most this number, or those that it finds within _STEP_S seconds.
+# The worker thread delivers rows in batches. A batch is complete after _STEP_ROWS rows or _STEP_S seconds.
 _STEP_ROWS = 250
 _STEP_S = 0.01
-# A cancelled statement stops at its next read. If it only computes, it is interrupted after this time.
+# A cancelled statement stops at its next read. If it is busy computing instead, it is interrupted after this time.
 _CANCEL_GRACE_S = 1.0
 Result = TypeVar("Result")
 
 
 class CoroutineRunner(Protocol):
-    """The event loop of a client, as another thread uses it."""
+    """Lets another thread run coroutines in a client's event loop."""
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop, and wait for its result."""
@@ -90,13 +91,13 @@ class StatementClient(Protocol):
     async def alter_schema(
         self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
     ) -> Database:
-        """Apply all changes to the schema of a database, or none."""
+        """Apply schema changes atomically."""
 
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
-        """Open the current state of a database."""
+        """Open a consistent view of a database."""
 
     async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
-        """Send the only read of a query."""
+        """Send the request of a query that needs only one read."""
 
 
 def execute_query(
@@ -108,13 +109,19 @@ def execute_query(
     named_values: Mapping[str, Any] | None = None,
     options: StatementOptions = DEFAULT_OPTIONS,
 ) -> Generator[SqlRow]:
-    """Parse a query, and return its rows. AsyncDatabase.query describes the arguments and errors."""
+    """Parse a query and return a generator of its rows. See AsyncDatabase.query for the arguments and errors.
+
+    A query normally opens a view, which holds a consistent state of the database on one node across several reads. If
+    the schema is cached and one index read may be enough, the query first runs without a view, which is cheaper. If
+    that does not work, it restarts with a view.
+    """
     access = ClientDatabase(client, loop, database, options)
     select = parse_argument(statement, values, named_values)
-    rows_of_view = run_query(access, select)
+    # This generator is lazy: it opens a view only when it is iterated.
+    rows_from_view = run_query(access, select)
     definition = client.definitions.get(database)
     if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
-        return rows_of_view
+        return rows_from_view
 
     def try_single_read() -> Generator[SqlRow]:
         read = SingleRead(definition, partial(client.read_without_view, options=options))
@@ -123,7 +130,7 @@ def execute_query(
         try:
             rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
         except ViewNeeded:
-            rows = rows_of_view
+            rows = rows_from_view
         yield from rows
 
     return try_single_read()
@@ -138,7 +145,7 @@ def execute_command(
     named_values: Mapping[str, Any] | None = None,
     options: StatementOptions = DEFAULT_OPTIONS,
 ) -> StatementResult:
-    """Parse and run a statement that changes something, or a script. AsyncDatabase.command has the details."""
+    """Parse and run a write statement or a script. See AsyncDatabase.command for details."""
     if isinstance(statement, str) and is_script(statement):
         statements = parse_script(statement, Parameters(values, named_values))
         check_script(statements)
@@ -147,12 +154,12 @@ def execute_command(
 
 
 def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Return the values of `?` and the values of `:name` in the argument `parameters` of a client."""
+    """Split the `parameters` argument into positional values (for `?`) and named values (for `:name`)."""
     if parameters is None:
         return (), {}
     if isinstance(parameters, Mapping):
         return (), parameters
-    # A set has no order, and the others are single values, although Python can iterate over them.
+    # Sets are unordered. Strings and bytes are iterable, but are single values.
     if isinstance(parameters, str | bytes | bytearray | set | frozenset) or not isinstance(parameters, Iterable):
         expected = 'a list for `?`, such as ["Ada"], or a dict for `:name`, such as {"name": "Ada"}'
         raise arguments.build_argument_error("parameters", expected, parameters)
@@ -160,22 +167,20 @@ def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequen
 
 
 def parse_argument(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
-    """Return the syntax tree for the argument `statement` of a client, which is a text or already a tree."""
+    """Return the syntax tree for the `statement` argument, which is either an SQL string or already parsed."""
     if isinstance(statement, str) and statement.strip():
         return parse_statement(statement, parameters=Parameters(values, named_values))
     if not is_dataclass(statement):
-        raise arguments.build_argument_error(
-            "statement", 'the text of a statement, such as "SELECT FROM Person"', statement
-        )
+        raise arguments.build_argument_error("statement", 'an SQL string, such as "SELECT FROM Person"', statement)
     return statement
 
 
 class StatementThread:
-    """Runs one statement in a thread, for a client whose event loop must not wait.
+    """Runs one statement in a worker thread, so that the synchronous SQL engine does not block the event loop.
 
-    It is a thread of its own. In a pool, statements that wait for a place on a node could take the threads that other
-    statements need to end. A caller that runs only whole statements, with `run_statement`, may pass a pool to limit
-    them.
+    The statement runs in steps, such as parsing or fetching a batch of rows. By default it gets a dedicated thread: in
+    a shared pool, statements that are waiting for capacity on a node could occupy the threads that other statements
+    need in order to finish. A caller that only uses `run_statement` may pass a pool to limit concurrency.
     """
 
     def __init__(self, pool: ThreadPoolExecutor | None = None) -> None:
@@ -185,10 +190,10 @@ class StatementThread:
         self._lock = threading.Lock()
         self._running: Future[Any] | None = None
         self._cancelled = False
-        # The thread, while it runs a step.
+        # The worker's thread id while a step is running, and otherwise None.
         self._thread_id: int | None = None
         self._last_step: Future[Any] | None = None
-        # Whether the statement has sent a write or a change of the schema, with whatever result.
+        # Whether the statement has sent a write or a schema change, regardless of the outcome.
         self.has_sent_change = False
 
     async def run_statement(self, execute: Callable[[], Result]) -> Result:
@@ -200,7 +205,7 @@ class StatementThread:
                 self._executor.shutdown(wait=False)
 
     async def stream_rows(self, execute: Callable[[], Generator[Result]]) -> AsyncGenerator[Result, None]:
-        """Yield the rows of the generator that `execute` returns."""
+        """Run the generator that `execute` returns in the worker thread, a batch at a time, and yield its rows."""
         try:
             rows = await self._run_in_thread(execute)
             try:
@@ -208,26 +213,30 @@ class StatementThread:
                     for row in batch:
                         yield row
             except GeneratorExit:
-                # No step is running. Do not await here: at its end, `asyncio.run` closes this generator and the one
-                # that wraps it concurrently, and logs an error if one of them is suspended.
+                # No step is running. Do not await here: on shutdown, `asyncio.run` closes this generator and its
+                # wrapper concurrently, and logs an error if either of them is suspended.
                 rows.close()
                 raise
             except BaseException:
-                # If a step was cancelled, the thread ends it first.
+                # A cancelled step may still be running, so queue the close behind it in the worker thread.
                 await asyncio.shield(self._submit_step(rows.close))
                 raise
         finally:
             self._executor.shutdown(wait=False)
 
     def call_when_idle(self, callback: Callable[[], object]) -> None:
-        """Call a function in the event loop as soon as no step runs. A cancelled step may still run for a moment."""
+        """Call a function in the event loop once no step is running. A cancelled step may take a moment to stop."""
         if self._last_step is None or self._last_step.done():
             callback()
-        else:
-            asyncio.wrap_future(self._last_step).add_done_callback(
-                # Otherwise asyncio would log an error that was never read.
-                lambda step: (step.cancelled() or step.exception(), callback())
-            )
+            return
+
+        def on_step_done(step: asyncio.Future[Any]) -> None:
+            if not step.cancelled():
+                # Retrieve the exception, otherwise asyncio logs it as unhandled.
+                step.exception()
+            callback()
+
+        asyncio.wrap_future(self._last_step).add_done_callback(on_step_done)
 
     def _submit_step(self, function: Callable[[], Result]) -> asyncio.Future[Result]:
         self._last_step = self._executor.submit(contextvars.copy_context().run, function)
@@ -246,14 +255,15 @@ class StatementThread:
             raise
 
     def _interrupt_step(self) -> None:
-        """End a step that still runs. A short query can compute for years on records that it has already read.
+        """Interrupt a cancelled step that is still running, by raising an exception in the worker thread.
 
-        A flag that the evaluator checks would miss the loops inside one operator, the parser, and each sort.
+        A short query can compute almost indefinitely on records that it has already read. A cancellation flag in the
+        evaluator would not cover the loops inside a single operator, the parser, or sorting.
         """
         with self._lock:
             if self._thread_id is not None:
                 # The exception arrives before `_run_step` returns, because that method needs the lock. It is never
-                # withdrawn: after that, Python 3.11 loops for ever in any thread with a profiler or debugger.
+                # cleared, because that makes Python 3.11 loop forever in any thread with a profiler or debugger.
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
                     ctypes.c_ulong(self._thread_id), ctypes.py_object(asyncio.CancelledError)
                 )
@@ -270,7 +280,7 @@ class StatementThread:
                 self._thread_id = None
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine in the loop of the client, and wait for its result."""
+        """Run a coroutine in the client's event loop, and wait for its result."""
         with self._lock:
             if self._cancelled:
                 coroutine.close()
@@ -280,7 +290,7 @@ class StatementThread:
         return future.result()
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine in the loop of the client, also after the statement was cancelled."""
+        """Schedule a coroutine in the client's event loop, even if the statement was cancelled."""
         if self._loop.is_closed():
             coroutine.close()
         else:
@@ -298,13 +308,13 @@ def _fetch_row_batch(rows: Iterator[Result]) -> list[Result]:
 
 
 class ClientDatabase:
-    """The database of statements that run one after the other, as `quiesce.sql` uses it (`DatabaseAccess`).
+    """Implements the SQL engine's `DatabaseAccess` interface for a sequence of statements.
 
-    It stays with the database that its first view has found. If another database gets the name, later views and writes
-    raise DatabaseReplaced, because the record ids and versions that were read mean nothing there.
+    It is pinned to the database that its first view opened. If another database takes over the name, later views and
+    writes raise DatabaseReplaced, because the record ids and versions that were read are not valid there.
 
-    A move to a new primary counts as the loss of the view, because a failover may have lost what the statement has read
-    or written. So a statement begins again only if neither it nor an earlier statement of its script has written.
+    A switch to a new primary is treated as a lost view, because a failover may have lost data that the statement read
+    or wrote. The statement is restarted only if neither it nor an earlier statement in its script has written anything.
     """
 
     def __init__(
@@ -316,15 +326,15 @@ class ClientDatabase:
         self._name = arguments.check_database_name(name)
         self._open_views: set[NodeView] = set()
         self._view_error: QuiesceError | None = None
-        # The id of the database in the first view. 0: there was no view yet.
+        # The database id from the first view, or 0 until then.
         self._database_id = 0
-        # The cluster of the last view. Empty: there was none since the start, or since the last move.
+        # The cluster id from the latest view. Empty at the start, and again after a switch to a new primary.
         self._cluster_id = ""
         self._has_written = False
 
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
-        """Open the current state for reading."""
+        """Open a consistent view, and check that it belongs to the same cluster and database as the earlier views."""
         node_view = self._loop.run(self._client.open_view(self._name, self._options))
         self._open_views.add(node_view)
         try:
@@ -343,7 +353,7 @@ class ClientDatabase:
             self._loop.start(node_view.close())
 
     def is_view_lost(self, error: QuiesceError) -> bool:
-        """Return whether a view has ended with this error."""
+        """Return whether this error was caused by the loss of a view."""
         return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
     def write_records(
@@ -354,7 +364,11 @@ class ClientDatabase:
         continues: bool = False,
         expectations: Sequence[Operation] = (),
     ) -> Sequence[tuple[RID, int]]:
-        """Apply all writes exactly once, or none."""
+        """Apply the writes atomically and exactly once, and return the record id and version for each operation.
+
+        `expectations` are preconditions that are checked in the same batch. `continues` means that the statement will
+        send more batches.
+        """
         operations = [*build_operations(writes), *expectations]
         written = self._send_change(
             self._client.write(
@@ -370,7 +384,7 @@ class ClientDatabase:
         return [(record.rid, record.version) for record in written]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
-        """Apply all changes to the schema, or none."""
+        """Apply schema changes atomically."""
         return self._send_change(
             self._client.alter_schema(self._name, changes, timeout_s=self._options.check_remaining_s())
         )
@@ -387,6 +401,7 @@ class ClientDatabase:
         return result
 
     def _record_move(self, error: ClusterReplaced) -> None:
+        """Handle a switch to a new primary. If nothing was written yet, report a lost view, which allows a restart."""
         if not self._has_written:
             self._view_error = error
         self._has_written = False
@@ -394,7 +409,7 @@ class ClientDatabase:
 
 
 class ClientView(DatabaseView):
-    """One state of a database in the cluster."""
+    """The SQL engine's synchronous interface to one consistent view of a database in the cluster."""
 
     def __init__(self, schema: Schema, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
         self.schema = schema
@@ -414,7 +429,7 @@ class ClientView(DatabaseView):
             yield response.records
 
     def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
-        """Return the records that exist, with one request to the node. Raises ReadTooLarge."""
+        """Fetch records in one request, omitting any that do not exist. May raise ReadTooLarge."""
         # OrientDB uses `#-1:-1` for a link without a target.
         ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
         if not ids:
@@ -424,11 +439,11 @@ class ClientView(DatabaseView):
         return list(map(RawRecord.from_proto, response.records))
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
-        """Return records as described in DatabaseView.look_up."""
+        """Return the distinct records that match the index keys, or None if a key has too many matches."""
         request = records_pb2.LookupRequest(
             index_name=index,
             keys=map(encode_key, keys),
-            # With a small limit, the node needs no thread.
+            # A small limit lets the node serve the lookup without a worker thread.
             limit=1 if self.schema.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
             max_response_bytes=MESSAGE_BYTES,
         )
@@ -441,7 +456,12 @@ class ClientView(DatabaseView):
     def read_ranges(
         self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
-        """Yield pages as described in DatabaseView.read_ranges."""
+        """Yield the index entries in the given key ranges, a page at a time. See DatabaseView.read_ranges.
+
+        The ranges are split into groups that fit into one request. If `first_records` is 0, only the entries are read.
+        Otherwise the pages also contain the records, and the page size starts at `first_records` and quadruples with
+        each request, so that a query that stops early reads little.
+        """
         groups = _group_ranges(ranges)
         limit = min(first_records, INDEX_PAGE_ENTRIES)
         while groups:
@@ -454,7 +474,8 @@ class ClientView(DatabaseView):
             )
             has_more = True
             while has_more:
-                request.limit, limit = limit, min(4 * limit, INDEX_PAGE_ENTRIES)
+                request.limit = limit
+                limit = min(4 * limit, INDEX_PAGE_ENTRIES)
                 response = self._loop.run(self._view.call_unary(lambda node: node.records.ReadRanges, request))
                 request.after = response.continue_after
                 has_more = bool(request.after)
@@ -466,9 +487,8 @@ class ClientView(DatabaseView):
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         """Yield entries as described in DatabaseView.scan_index."""
-        for response in self._iterate_responses(
-            lambda node: node.records.ScanIndex, records_pb2.ScanIndexRequest(index_name=index)
-        ):
+        request = records_pb2.ScanIndexRequest(index_name=index)
+        for response in self._iterate_responses(lambda node: node.records.ScanIndex, request):
             yield [(entry.key, RID.from_proto(entry.id)) for entry in response.entries]
 
     def _iterate_responses(
@@ -487,7 +507,7 @@ class ClientView(DatabaseView):
 
 
 def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[records_pb2.IndexRange]]:
-    """Split ranges into at least one group. Each fits into a request."""
+    """Split ranges into groups that each fit into one request. There is always at least one group."""
     groups: list[list[records_pb2.IndexRange]] = [[]]
     size_bytes = 0
     for begin, end in ranges:
@@ -500,11 +520,11 @@ def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[records_pb2.IndexR
 
 
 class NodeView:
-    """One state of a database, which a node keeps open for this client. All reads see this state.
+    """A consistent view of a database that one node holds open for this client.
 
-    It ends if the node fails, stops, is drained by an operator, or gets no read for a minute. Then reads raise the
-    reason, and `end_error` has it. A backup does not end it. Neither does a move of the client to a new primary: the
-    reads name no cluster, because the random id of the view is exact enough.
+    The view is lost if the node fails, stops or is drained by an operator, or if the view is idle for a minute. Reads
+    then raise the cause, which is also stored in `end_error`. The view survives backups. It also survives a switch to a
+    new primary, because its reads carry no cluster id: the random view id is enough to identify it.
     """
 
     @classmethod
@@ -515,7 +535,7 @@ class NodeView:
         attempts: RetryState,
         options: StatementOptions,
     ) -> NodeView:
-        """Open the current state on any node that serves."""
+        """Open a view on any serving node. The view stays open for as long as its OpenView stream does."""
         open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
         response = await anext(open_stream)
         return cls(calls, attempts.cluster_id, attempts.address, open_stream, response, options)
@@ -540,13 +560,13 @@ class NodeView:
         self._id = response.view
 
     async def close(self) -> None:
-        """End the view."""
+        """Release the view on the node."""
         await self._open_stream.aclose()
 
     async def call_unary(
         self, select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]], request: Request
     ) -> Response:
-        """Send a request that reads this view."""
+        """Send a read request to this view. It is retried only if the node is overloaded."""
         attempts = self._prepare_read(request)
         while True:
             timeout_s = attempts.check_remaining_s(time.monotonic())
@@ -563,7 +583,10 @@ class NodeView:
     async def call_stream(
         self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
     ) -> AsyncGenerator[Response, None]:
-        """Yield the answers to a request that reads this view."""
+        """Send a streaming read to this view and yield its responses, subject to the statement's deadline.
+
+        Failures are not retried on other nodes, because the view exists only on this node.
+        """
         attempts = self._prepare_read(request)
         timeout_s = attempts.timeout_s
         responses = self._calls.connections.read_stream(
@@ -576,7 +599,10 @@ class NodeView:
             any_cluster=True,
         )
         try:
-            while (response := await self._options.run_before_deadline(lambda: anext(responses, None))) is not None:
+            while True:
+                response = await self._options.run_before_deadline(lambda: anext(responses, None))
+                if response is None:
+                    return
                 yield response
                 attempts.started_s = time.monotonic()
         except StatementTimeout:
@@ -592,13 +618,13 @@ class NodeView:
         return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, self._options.check_remaining_s())
 
     async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
-        """Return the error for the caller of a read. If the view has ended, it is the reason."""
-        # If the statement's own deadline has ended the read, the node is not at fault.
+        """Return the error to raise for a failed read. If the view was lost, store the cause in `end_error`."""
+        # Raise StatementTimeout if the statement's own deadline stopped the read, because the node is not at fault.
         self._options.check_remaining_s()
         view_ended = is_error(error, reasons.view_closed) or error.retryable or is_outcome_ambiguous(error)
         try:
             if is_error(error, reasons.view_closed):
-                # The call that keeps the view open has ended too, and has the reason.
+                # The OpenView stream has ended too, and reading it raises the cause.
                 await anext(self._open_stream, None)
             self._calls.handle_failed_attempt(attempts, self._address, error, final=True)
         except QuiesceError as reason:

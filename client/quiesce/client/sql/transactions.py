@@ -1,4 +1,8 @@
-"""The transactions of applications, and their retries after conflicts."""
+"""The public transaction API, and the retry loop behind `run_transaction`.
+
+Transactions are optimistic. They read from one view, buffer their changes in the client, and send them as a single
+atomic write on commit, which is when conflicts are detected.
+"""
 
 from __future__ import annotations
 
@@ -38,19 +42,20 @@ Result = TypeVar("Result")
 
 
 class Transaction:
-    """Statements and record operations that commit together, with snapshot isolation.
+    """A group of statements and record operations that commit atomically, with snapshot isolation.
 
-    They read the database as it was when the transaction began, plus their own changes. `Database.transaction` and
-    `Database.run_transaction` create it.
+    Create a transaction with `Database.transaction` or `Database.run_transaction`. It sees the database as of its
+    start, plus its own changes.
 
-    It is a context manager. The end of the block commits. An exception, or `rollback`, discards all changes.
+    Use it as a context manager. It commits when the block exits. An exception, or `rollback`, discards all changes.
 
-    The commit raises StaleVersion or UnknownRecord if another client has changed or deleted one of the changed records.
-    Nothing was applied then, so run the block again. Unique keys and constraints are checked at the commit, too. After
-    OutcomeUnknown, all changes were applied, or none. It raises DatabaseReplaced if another database has got the name.
+    The commit raises StaleVersion or UnknownRecord if another client changed or deleted a record that the transaction
+    modifies. In that case nothing was applied, and you can run the block again. Unique keys and constraints are also
+    checked on commit. After OutcomeUnknown, either all changes were applied or none. DatabaseReplaced means that the
+    database name now refers to a different database.
 
-    All methods and the commit raise TransactionAborted if the view has ended: its node has failed or stopped, or has
-    had no read for a minute.
+    All methods and the commit raise TransactionAborted if the transaction loses its view. This happens when its node
+    fails or stops, or when the transaction reads nothing for a minute.
 
     Example:
         >>> with shop.transaction() as tx:
@@ -62,9 +67,9 @@ class Transaction:
     def __init__(self, client: StatementClient, loop: CoroutineRunner, database: str) -> None:
         self._session = ScriptSession(ClientDatabase(client, loop, database))
         self._lock = threading.Lock()
-        # The error of the commit, if another client may have caused it.
+        # The commit error, if it may have been caused by a conflict with another client.
         self._conflict: NotApplied | None = None
-        # The engine's row of each new record, and the dict that the caller has got for it.
+        # For each new record, the engine's row and the dict returned to the caller, which the commit updates in place.
         self._new_records: list[tuple[SqlRow, Record]] = []
 
     def __enter__(self) -> Self:
@@ -79,17 +84,17 @@ class Transaction:
             self._session.close()
 
     def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Iterator[Row]:
-        """Run a SELECT that sees the earlier changes of this transaction.
+        """Run a SELECT that sees this transaction's uncommitted changes.
 
         Args:
-            statement: the text of the query.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+            statement: the SQL query.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
 
         Returns:
             An iterator of at most 100,000 rows.
 
         Raises:
-            InvalidStatement, UnknownClass: the query cannot be answered.
+            InvalidStatement, UnknownClass: the query is not valid SQL, or references an unknown class.
 
         Example:
             >>> with shop.transaction() as tx:
@@ -98,15 +103,17 @@ class Transaction:
         """
         select = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(select, Select):
-            raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
+            raise InvalidRequest(detail="`query` takes a SELECT; use `command` to modify records")
         return map(convert_row, self._execute(select).rows)
 
     def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
-        """Run a statement that changes records, or LET. If it fails, it has no effect, and the transaction continues.
+        """Run a statement that changes records, or a LET.
+
+        A statement that fails has no effect, and the transaction remains open.
 
         Args:
-            statement: the text of the statement.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+            statement: the SQL statement.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
 
         Returns:
             The number of changed records as `count`, and the new records as `records`. These records have temporary
@@ -124,8 +131,8 @@ class Transaction:
         change = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(change, WriteStatement | Let):
             raise InvalidRequest(
-                detail="`command` takes a statement that changes records. Use `query` for a SELECT; the end of the "
-                "block commits"
+                detail="`command` takes a statement that changes records. Use `query` for a SELECT, and leave the "
+                "`with` block to commit"
             )
         result = self._execute(change)
         converted = convert_result(result)
@@ -133,13 +140,13 @@ class Transaction:
         return converted
 
     def get(self, ids: Iterable[RID | str]) -> dict[RID, Record]:
-        """Read several records, with the earlier changes of this transaction.
+        """Read several records, including this transaction's uncommitted changes.
 
         Args:
             ids: a list of record ids. They may be temporary ids of this transaction.
 
         Returns:
-            A dict of the records by their ids. Records that do not exist are left out.
+            A dict that maps each id to its record. Records that do not exist are omitted.
 
         Raises:
             InvalidRequest: `ids` is not a list of record ids.
@@ -154,7 +161,7 @@ class Transaction:
             return {record.rid: record.decode() for record in self._get_open_session().read_records(rids)}
 
     def get_one(self, rid: RID | str) -> Record | None:
-        """Read one record, with the earlier changes of this transaction.
+        """Read one record, including this transaction's uncommitted changes.
 
         Args:
             rid: a RID, or a string such as "#6:0".
@@ -173,16 +180,16 @@ class Transaction:
         return self.get([rid]).get(RID(rid))
 
     def write(self, operations: Sequence[Operation]) -> list[WrittenRecord]:
-        """Add record operations to the transaction. If one fails, none has an effect, and the transaction continues.
+        """Add record operations to the transaction. If one fails, none is added, and the transaction remains open.
 
-        The commit checks that no other client has changed an updated or deleted record, so you need no
-        `expected_version`. It also checks `expect` and `expect_free_key`, against the state without this transaction.
+        The commit checks that no other client has changed an updated or deleted record, so you do not need
+        `expected_version`. It also checks `expect` and `expect_free_key`, ignoring this transaction's own changes.
 
         Args:
             operations: results of `create`, `create_edge`, `update`, `delete`, `expect` and `expect_free_key`.
 
         Returns:
-            The id and the version of each operation's record. Versions change only at the commit. A new record has a
+            The record id and version for each operation. Versions change only on commit. A new record has a
             temporary id, which works in links, `get` and SQL, but not in `update` or `delete`. See `get_final_id`.
 
         Raises:
@@ -212,13 +219,13 @@ class Transaction:
             self._session.close()
 
     def get_final_id(self, rid: RID | str) -> RID:
-        """After the commit, translate the temporary id of a new record.
+        """After the commit, look up the final id of a new record from its temporary id.
 
         Args:
-            rid: an id that this transaction has returned.
+            rid: an id that this transaction returned.
 
         Returns:
-            The id under which the record is stored. Other ids are returned as they are.
+            The id under which the record is stored. Other ids are returned unchanged.
 
         Raises:
             InvalidRequest: the string is not a record id.
@@ -254,10 +261,10 @@ class Transaction:
 
 
 class AsyncTransaction:
-    """The asynchronous form of Transaction, for `async with`. A cancelled call rolls the transaction back."""
+    """The asynchronous version of Transaction, for `async with`. Cancelling a call rolls the transaction back."""
 
     def __init__(self, client: StatementClient, database: str) -> None:
-        # One thread, so that the statements run in the order of their calls.
+        # A single thread ensures that statements run in the order in which they were called.
         self._pool = ThreadPoolExecutor(1, "quiesce-transaction")
         self._thread = StatementThread(self._pool)
         self._transaction = Transaction(client, self._thread, database)
@@ -281,17 +288,17 @@ class AsyncTransaction:
     async def query(
         self, statement: str | Select, parameters: SqlParameters | None = None
     ) -> AsyncGenerator[Row, None]:
-        """Run a SELECT that sees the earlier changes of this transaction.
+        """Run a SELECT that sees this transaction's uncommitted changes.
 
         Args:
-            statement: the text of the query.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+            statement: the SQL query.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
 
         Returns:
             An iterator of at most 100,000 rows.
 
         Raises:
-            InvalidStatement, UnknownClass: the query cannot be answered.
+            InvalidStatement, UnknownClass: the query is not valid SQL, or references an unknown class.
 
         Example:
             >>> with shop.transaction() as tx:
@@ -302,11 +309,13 @@ class AsyncTransaction:
             yield row
 
     async def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
-        """Run a statement that changes records, or LET. If it fails, it has no effect, and the transaction continues.
+        """Run a statement that changes records, or a LET.
+
+        A statement that fails has no effect, and the transaction remains open.
 
         Args:
-            statement: the text of the statement.
-            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+            statement: the SQL statement.
+            parameters: a list or tuple of values for `?` placeholders, or a dict for `:name` placeholders.
 
         Returns:
             The number of changed records as `count`, and the new records as `records`. These records have temporary
@@ -324,13 +333,13 @@ class AsyncTransaction:
         return await self._run_in_thread(lambda: self._transaction.command(statement, parameters))
 
     async def get(self, ids: Iterable[RID | str]) -> dict[RID, Record]:
-        """Read several records, with the earlier changes of this transaction.
+        """Read several records, including this transaction's uncommitted changes.
 
         Args:
             ids: a list of record ids. They may be temporary ids of this transaction.
 
         Returns:
-            A dict of the records by their ids. Records that do not exist are left out.
+            A dict that maps each id to its record. Records that do not exist are omitted.
 
         Raises:
             InvalidRequest: `ids` is not a list of record ids.
@@ -343,7 +352,7 @@ class AsyncTransaction:
         return await self._run_in_thread(lambda: self._transaction.get(ids))
 
     async def get_one(self, rid: RID | str) -> Record | None:
-        """Read one record, with the earlier changes of this transaction.
+        """Read one record, including this transaction's uncommitted changes.
 
         Args:
             rid: a RID, or a string such as "#6:0".
@@ -362,16 +371,16 @@ class AsyncTransaction:
         return await self._run_in_thread(lambda: self._transaction.get_one(rid))
 
     async def write(self, operations: Sequence[Operation]) -> list[WrittenRecord]:
-        """Add record operations to the transaction. If one fails, none has an effect, and the transaction continues.
+        """Add record operations to the transaction. If one fails, none is added, and the transaction remains open.
 
-        The commit checks that no other client has changed an updated or deleted record, so you need no
-        `expected_version`. It also checks `expect` and `expect_free_key`, against the state without this transaction.
+        The commit checks that no other client has changed an updated or deleted record, so you do not need
+        `expected_version`. It also checks `expect` and `expect_free_key`, ignoring this transaction's own changes.
 
         Args:
             operations: results of `create`, `create_edge`, `update`, `delete`, `expect` and `expect_free_key`.
 
         Returns:
-            The id and the version of each operation's record. Versions change only at the commit. A new record has a
+            The record id and version for each operation. Versions change only on commit. A new record has a
             temporary id, which works in links, `get` and SQL, but not in `update` or `delete`. See `get_final_id`.
 
         Raises:
@@ -396,13 +405,13 @@ class AsyncTransaction:
         await self._run_in_thread(self._transaction.rollback)
 
     def get_final_id(self, rid: RID | str) -> RID:
-        """After the commit, translate the temporary id of a new record.
+        """After the commit, look up the final id of a new record from its temporary id.
 
         Args:
-            rid: an id that this transaction has returned.
+            rid: an id that this transaction returned.
 
         Returns:
-            The id under which the record is stored. Other ids are returned as they are.
+            The id under which the record is stored. Other ids are returned unchanged.
 
         Raises:
             InvalidRequest: the string is not a record id.
@@ -418,7 +427,7 @@ class AsyncTransaction:
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         if self._closed:
             raise reasons.invalid_transaction(
-                detail="the transaction has ended with its block, or with a cancelled call"
+                detail="the transaction has ended, because its `async with` block exited or a call was cancelled"
             )
         try:
             return await self._thread.run_statement(function)
@@ -429,7 +438,7 @@ class AsyncTransaction:
     def _close(self) -> None:
         if not self._closed:
             self._closed = True
-            # A cancelled statement may still be running. The thread ends it first.
+            # A cancelled statement may still be running, so queue the rollback behind it.
             self._pool.submit(self._transaction.rollback)
             self._pool.shutdown(wait=False)
 
@@ -444,7 +453,7 @@ def run_transaction(
         try:
             with transaction:
                 result = function(transaction)
-                # Such a function has not run yet, so an empty transaction would commit without any error.
+                # The body of a coroutine or generator has not run yet, so an empty transaction would silently commit.
                 if inspect.iscoroutine(result) or inspect.isgeneratorfunction(function):
                     cast("Any", result).close()
                     raise arguments.build_argument_error("function", "a function without `async` or `yield`", function)
@@ -474,7 +483,7 @@ async def run_async_transaction(
 
 
 class _TransactionRetries:
-    """Decides whether and when a failed transaction runs again."""
+    """Decides whether and when to retry a failed transaction."""
 
     def __init__(self, timeout_s: float) -> None:
         self._deadline_s = time.monotonic() + timeout_s
@@ -482,11 +491,12 @@ class _TransactionRetries:
         self._key_conflicts = KeyConflicts()
 
     def choose_pause_s(self, transaction: Transaction, error: NotApplied) -> float:
-        """Return the seconds to wait before the next attempt. Raise the error if there must be none."""
-        # Before the commit, UnknownRecord and StaleVersion describe the view, and each new attempt would repeat them.
+        """Return the backoff before the next attempt. Raise `error` if it is not retryable or no time is left."""
+        # Only conflicts on commit are retried. Before the commit, UnknownRecord and StaleVersion reflect the state of
+        # the view, so every new attempt would raise them again.
         may_retry = error is transaction._conflict or isinstance(error, TransactionAborted)  # noqa: SLF001  one module
         if may_retry and isinstance(error, DuplicateKey):
-            may_retry = self._key_conflicts.note_race(error)
+            may_retry = self._key_conflicts.register_conflict(error)
         pause_s = choose_backoff_s(self._retry_count)
         if not may_retry or time.monotonic() + pause_s >= self._deadline_s:
             raise error
@@ -495,7 +505,10 @@ class _TransactionRetries:
 
 
 def _insert_final_ids(value: Any, transaction: Transaction | AsyncTransaction, visited: set[int]) -> Any:
-    """Replace the temporary ids in a function's result. Lists and dicts change in place, to keep their types."""
+    """Recursively replace temporary record ids with final ids in the result of a transaction function.
+
+    Lists and dicts are modified in place, to preserve their subclasses. `visited` holds their `id()`s to stop cycles.
+    """
     if isinstance(value, RID):
         return transaction.get_final_id(value)
     if isinstance(value, WrittenRecord):
@@ -505,9 +518,11 @@ def _insert_final_ids(value: Any, transaction: Transaction | AsyncTransaction, v
     if isinstance(value, list | dict) and id(value) not in visited:
         visited.add(id(value))
         for key, item in list(value.items() if isinstance(value, dict) else enumerate(value)):
-            if (final := _insert_final_ids(item, transaction, visited)) is not item:
+            final = _insert_final_ids(item, transaction, visited)
+            if final is not item:
                 value[key] = final
         if isinstance(value, dict):
+            # Keys can be temporary ids too.
             entries = {_insert_final_ids(key, transaction, visited): item for key, item in value.items()}
             if entries.keys() != value.keys():
                 value.clear()

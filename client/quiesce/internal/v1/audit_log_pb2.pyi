@@ -29,15 +29,16 @@ class AppendAuditEntriesRequest(_message.Message):
     MAXIMUM_FIELD_NUMBER: _builtins.int
     MAXIMUM_PER_USER_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
-    """Chosen at random by the sender. A repeated request has the same id, and is ignored."""
+    """A random id chosen by the sender. A retry uses the same id, so that duplicates are ignored."""
     delete_before_ms: _builtins.int
-    """Set by the leader: delete entries that were recorded before this, and the oldest ones above this number in a chain."""
+    """Set by the leader. Entries that were recorded before this time are deleted."""
     maximum: _builtins.int
+    """Set by the leader. The maximum number of entries per chain; the oldest are deleted first."""
     maximum_per_user: _builtins.int
-    """Set by the leader: the share of one user in the chains CALLS and ACCESS."""
+    """Set by the leader. The maximum number of entries per user in the CALLS and ACCESS chains."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_audit_pb2.AuditEntry]:
-        """Without `number`, `previous_hash`, `daemon` and `recorded_ms`."""
+        """The sender leaves `number`, `previous_hash`, `daemon` and `recorded_ms` unset."""
 
     def __init__(
         self,

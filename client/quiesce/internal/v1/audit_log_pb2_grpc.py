@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AuditLogStub:
-    """Collects the audit entries of all daemons. Offered by every node. A response has at most 4 MiB.
+    """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class AuditLogStub:
 
 
 class AuditLogServicer:
-    """Collects the audit entries of all daemons. Offered by every node. A response has at most 4 MiB.
+    """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB.
     """
 
     def Append(self, request, context):
-        """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe.
+        """Leader only. Appends entries to the audit log. Daemons call this method after the audited calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_AuditLogServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AuditLog:
-    """Collects the audit entries of all daemons. Offered by every node. A response has at most 4 MiB.
+    """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB.
     """
 
     @staticmethod

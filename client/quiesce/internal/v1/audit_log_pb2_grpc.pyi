@@ -27,25 +27,25 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AuditLogStub:
-    """Collects the audit entries of all daemons. Offered by every node. A response has at most 4 MiB."""
+    """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AuditLogAsyncStub: ...
     Append: _grpc.UnaryUnaryMultiCallable[_audit_log_pb2.AppendAuditEntriesRequest, _audit_log_pb2.AppendAuditEntriesResponse]
-    """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe."""
+    """Leader only. Appends entries to the audit log. Daemons call this method after the audited calls."""
 
 @_typing.type_check_only
 class AuditLogAsyncStub(AuditLogStub):
-    """Collects the audit entries of all daemons. Offered by every node. A response has at most 4 MiB."""
+    """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Append: _aio.UnaryUnaryMultiCallable[_audit_log_pb2.AppendAuditEntriesRequest, _audit_log_pb2.AppendAuditEntriesResponse]  # type: ignore[assignment]
-    """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe."""
+    """Leader only. Appends entries to the audit log. Daemons call this method after the audited calls."""
 
 class AuditLogServicer(metaclass=_abc_1.ABCMeta):
-    """Collects the audit entries of all daemons. Offered by every node. A response has at most 4 MiB."""
+    """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB."""
 
     @_abc_1.abstractmethod
     def Append(
@@ -53,6 +53,6 @@ class AuditLogServicer(metaclass=_abc_1.ABCMeta):
         request: _audit_log_pb2.AppendAuditEntriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_audit_log_pb2.AppendAuditEntriesResponse, _abc.Awaitable[_audit_log_pb2.AppendAuditEntriesResponse]]:
-        """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe."""
+        """Leader only. Appends entries to the audit log. Daemons call this method after the audited calls."""
 
 def add_AuditLogServicer_to_server(servicer: AuditLogServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

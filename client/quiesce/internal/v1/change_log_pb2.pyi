@@ -31,12 +31,14 @@ class ConfirmChangesRequest(_message.Message):
     time_ms: _builtins.int
     """As in WatchResponse."""
     digest: _builtins.bytes
-    """The BLAKE3-256 of the changes. Each is serialized deterministically, and follows its length as 8 bytes, big-endian."""
+    """The BLAKE3-256 hash of the changes. Each change is serialized deterministically, and prefixed with its length as
+    an 8-byte big-endian integer.
+    """
     with_secrets: _builtins.bool
     """As in WatchRequest."""
     @_builtins.property
     def after(self) -> _changes_pb2.WatchToken:
-        """The answer has all changes after this position, up to `until`."""
+        """The WatchAll response to verify contained all changes after this position, up to `until`."""
 
     @_builtins.property
     def until(self) -> _changes_pb2.ChangePosition: ...
@@ -142,7 +144,9 @@ class GetDocumentsDigestResponse(_message.Message):
 
     DIGEST_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
-    """As in ConfirmChangesRequest, for the bodies in the order of their ids. A class that does not exist counts as empty."""
+    """The hash of the record bodies in id order, computed as in ConfirmChangesRequest. A missing class is treated as
+    empty.
+    """
     def __init__(
         self,
         *,
@@ -219,18 +223,20 @@ class ApplyChangesRequest(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """An encoded WatchResponse with the changes of whole commands, or the rest of it after `parts`."""
+    """An encoded WatchResponse with the changes of complete commands. If `parts` is set, this is its final part."""
     @_builtins.property
     def after(self) -> _changes_pb2.ArchiveCursor:
-        """The request does nothing unless the standby has this cursor. So a repeated or late request is harmless."""
+        """The request is ignored unless the standby is at this cursor, so a duplicate or delayed request is harmless."""
 
     @_builtins.property
     def until(self) -> _changes_pb2.ArchiveCursor:
-        """The cursor after all changes. Not set: `data` is only stored, as a part for a later request."""
+        """The cursor after all changes are applied. If unset, `data` is only stored, for use in `parts` of a later request."""
 
     @_builtins.property
     def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The BLAKE3-256 of each stored part, in order. One command may have more changes than fit into a message."""
+        """The BLAKE3-256 hash of each previously stored part, in order. Parts are needed because the changes of one command
+        may not fit in a message.
+        """
 
     def __init__(
         self,
@@ -276,7 +282,7 @@ class ChangeRoleRequest(_message.Message):
 
         FORCED_FIELD_NUMBER: _builtins.int
         forced: _builtins.bool
-        """Writes of the primary may be lost, so new record ids begin far ahead."""
+        """Some of the primary's writes may be lost, so new record ids skip far ahead."""
         def __init__(
             self,
             *,
@@ -297,7 +303,7 @@ class ChangeRoleRequest(_message.Message):
     def promote(self) -> Global___ChangeRoleRequest.Promotion: ...
     @_builtins.property
     def cancel_demotion(self) -> _changes_pb2.Replication:
-        """The state that the caller has read. The request fails if the cluster was demoted again, or has a successor, since."""
+        """The state that the caller last read. The request fails if the cluster has since been demoted again or replaced."""
 
     def __init__(
         self,

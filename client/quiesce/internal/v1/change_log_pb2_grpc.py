@@ -27,8 +27,8 @@ if _version_not_supported:
 
 
 class ChangeLogStub:
-    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node.
-    A response has at most 4 MiB, unless the request allows more.
+    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
+    limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -85,20 +85,22 @@ class ChangeLogStub:
 
 
 class ChangeLogServicer:
-    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node.
-    A response has at most 4 MiB, unless the request allows more.
+    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
+    limited to 4 MiB, unless the request allows more.
     """
 
     def WatchAll(self, request, context):
-        """For the archiver: like Changes.Watch, but for all databases, and with hidden changes. `database` must be empty.
+        """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
+        must be empty.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmChanges(self, request, context):
-        """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-        next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+        """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
+        Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+        nodes also serve these three methods.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -112,22 +114,22 @@ class ChangeLogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetDocumentsDigest(self, request, context):
-        """Returns a digest of the documents of one class in the database `system`. The read is linearizable.
+        """Returns a digest of the documents of one class in the `system` database. The read is linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetChangeLog(self, request, context):
-        """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing.
+        """Leader only. Enables or disables the change log. Disabling it deletes its contents. The call is idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportArchived(self, request, context):
-        """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-        when they are an hour old. A lower position than the last one changes nothing.
+        """Leader only. Reports the position up to which all archives contain the changes. The leader trims those changes
+        once they are an hour old. A position lower than the last reported one is ignored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -141,15 +143,15 @@ class ChangeLogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ApplyChanges(self, request, context):
-        """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-        commands, so continue after the cursor in the answer.
+        """Leader of a standby only. Applies changes from the primary's archive. The call may apply only a prefix of the
+        commands, so continue from the cursor in the response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeRole(self, request, context):
-        """Only on the leader. The last step of each call of the service Standby.
+        """Leader only. Changes the cluster's role. The Standby service calls this method as its last step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -212,8 +214,8 @@ def add_ChangeLogServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ChangeLog:
-    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node.
-    A response has at most 4 MiB, unless the request allows more.
+    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
+    limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

@@ -28,8 +28,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ChangeLogStub:
-    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node.
-    A response has at most 4 MiB, unless the request allows more.
+    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
+    limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -37,65 +37,71 @@ class ChangeLogStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ChangeLogAsyncStub: ...
     WatchAll: _grpc.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]
-    """For the archiver: like Changes.Watch, but for all databases, and with hidden changes. `database` must be empty."""
+    """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
+    must be empty.
+    """
     ConfirmChanges: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]
-    """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-    next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+    """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
+    Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+    nodes also serve these three methods.
     """
     GetChangeLog: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetChangeLogRequest, _change_log_pb2.GetChangeLogResponse]
     """Returns the state of this replica's change log. The read is linearizable."""
     GetDocumentsDigest: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetDocumentsDigestRequest, _change_log_pb2.GetDocumentsDigestResponse]
-    """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
+    """Returns a digest of the documents of one class in the `system` database. The read is linearizable."""
     SetChangeLog: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.SetChangeLogRequest, _changes_pb2.ChangeLogStatus]
-    """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
+    """Leader only. Enables or disables the change log. Disabling it deletes its contents. The call is idempotent."""
     ReportArchived: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ReportArchivedRequest, _changes_pb2.ChangeLogStatus]
-    """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-    when they are an hour old. A lower position than the last one changes nothing.
+    """Leader only. Reports the position up to which all archives contain the changes. The leader trims those changes
+    once they are an hour old. A position lower than the last reported one is ignored.
     """
     GetReplication: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetReplicationRequest, _changes_pb2.Replication]
     """Returns the role of the cluster. The read is linearizable."""
     ApplyChanges: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ApplyChangesRequest, _changes_pb2.Replication]
-    """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-    commands, so continue after the cursor in the answer.
+    """Leader of a standby only. Applies changes from the primary's archive. The call may apply only a prefix of the
+    commands, so continue from the cursor in the response.
     """
     ChangeRole: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ChangeRoleRequest, _changes_pb2.Replication]
-    """Only on the leader. The last step of each call of the service Standby."""
+    """Leader only. Changes the cluster's role. The Standby service calls this method as its last step."""
 
 @_typing.type_check_only
 class ChangeLogAsyncStub(ChangeLogStub):
-    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node.
-    A response has at most 4 MiB, unless the request allows more.
+    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
+    limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WatchAll: _aio.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]  # type: ignore[assignment]
-    """For the archiver: like Changes.Watch, but for all databases, and with hidden changes. `database` must be empty."""
+    """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
+    must be empty.
+    """
     ConfirmChanges: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]  # type: ignore[assignment]
-    """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-    next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+    """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
+    Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+    nodes also serve these three methods.
     """
     GetChangeLog: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetChangeLogRequest, _change_log_pb2.GetChangeLogResponse]  # type: ignore[assignment]
     """Returns the state of this replica's change log. The read is linearizable."""
     GetDocumentsDigest: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetDocumentsDigestRequest, _change_log_pb2.GetDocumentsDigestResponse]  # type: ignore[assignment]
-    """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
+    """Returns a digest of the documents of one class in the `system` database. The read is linearizable."""
     SetChangeLog: _aio.UnaryUnaryMultiCallable[_change_log_pb2.SetChangeLogRequest, _changes_pb2.ChangeLogStatus]  # type: ignore[assignment]
-    """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
+    """Leader only. Enables or disables the change log. Disabling it deletes its contents. The call is idempotent."""
     ReportArchived: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ReportArchivedRequest, _changes_pb2.ChangeLogStatus]  # type: ignore[assignment]
-    """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-    when they are an hour old. A lower position than the last one changes nothing.
+    """Leader only. Reports the position up to which all archives contain the changes. The leader trims those changes
+    once they are an hour old. A position lower than the last reported one is ignored.
     """
     GetReplication: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetReplicationRequest, _changes_pb2.Replication]  # type: ignore[assignment]
     """Returns the role of the cluster. The read is linearizable."""
     ApplyChanges: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ApplyChangesRequest, _changes_pb2.Replication]  # type: ignore[assignment]
-    """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-    commands, so continue after the cursor in the answer.
+    """Leader of a standby only. Applies changes from the primary's archive. The call may apply only a prefix of the
+    commands, so continue from the cursor in the response.
     """
     ChangeRole: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ChangeRoleRequest, _changes_pb2.Replication]  # type: ignore[assignment]
-    """Only on the leader. The last step of each call of the service Standby."""
+    """Leader only. Changes the cluster's role. The Standby service calls this method as its last step."""
 
 class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
-    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node.
-    A response has at most 4 MiB, unless the request allows more.
+    """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
+    limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -104,7 +110,9 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _changes_pb2.WatchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_changes_pb2.WatchResponse], _abc.AsyncIterator[_changes_pb2.WatchResponse]]:
-        """For the archiver: like Changes.Watch, but for all databases, and with hidden changes. `database` must be empty."""
+        """Used by the archiver. Works like Changes.Watch, but covers all databases and includes hidden changes. `database`
+        must be empty.
+        """
 
     @_abc_1.abstractmethod
     def ConfirmChanges(
@@ -112,8 +120,9 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _change_log_pb2.ConfirmChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_change_log_pb2.ConfirmChangesResponse, _abc.Awaitable[_change_log_pb2.ConfirmChangesResponse]]:
-        """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-        next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+        """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
+        Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+        nodes also serve these three methods.
         """
 
     @_abc_1.abstractmethod
@@ -130,7 +139,7 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _change_log_pb2.GetDocumentsDigestRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_change_log_pb2.GetDocumentsDigestResponse, _abc.Awaitable[_change_log_pb2.GetDocumentsDigestResponse]]:
-        """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
+        """Returns a digest of the documents of one class in the `system` database. The read is linearizable."""
 
     @_abc_1.abstractmethod
     def SetChangeLog(
@@ -138,7 +147,7 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _change_log_pb2.SetChangeLogRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changes_pb2.ChangeLogStatus, _abc.Awaitable[_changes_pb2.ChangeLogStatus]]:
-        """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
+        """Leader only. Enables or disables the change log. Disabling it deletes its contents. The call is idempotent."""
 
     @_abc_1.abstractmethod
     def ReportArchived(
@@ -146,8 +155,8 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _change_log_pb2.ReportArchivedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changes_pb2.ChangeLogStatus, _abc.Awaitable[_changes_pb2.ChangeLogStatus]]:
-        """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-        when they are an hour old. A lower position than the last one changes nothing.
+        """Leader only. Reports the position up to which all archives contain the changes. The leader trims those changes
+        once they are an hour old. A position lower than the last reported one is ignored.
         """
 
     @_abc_1.abstractmethod
@@ -164,8 +173,8 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _change_log_pb2.ApplyChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
-        """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-        commands, so continue after the cursor in the answer.
+        """Leader of a standby only. Applies changes from the primary's archive. The call may apply only a prefix of the
+        commands, so continue from the cursor in the response.
         """
 
     @_abc_1.abstractmethod
@@ -174,6 +183,6 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         request: _change_log_pb2.ChangeRoleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
-        """Only on the leader. The last step of each call of the service Standby."""
+        """Leader only. Changes the cluster's role. The Standby service calls this method as its last step."""
 
 def add_ChangeLogServicer_to_server(servicer: ChangeLogServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

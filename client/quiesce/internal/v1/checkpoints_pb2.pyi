@@ -30,7 +30,7 @@ class CheckRepositoryRequest(_message.Message):
     """The address of the repository, which must exist."""
     @_builtins.property
     def protection(self) -> _node_pb2.RepositoryProtection:
-        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
+        """The node rejects a repository that does not match. If unset, the node checks only against its own key."""
 
     def __init__(
         self,
@@ -69,9 +69,7 @@ class CheckpointRequest(_message.Message):
     VERIFY_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     verify: _builtins.bool
-    """Every voter takes a checkpoint at this log position, for the verification. It keeps the checkpoint until the lease
-    ends.
-    """
+    """If true, every voter takes a checkpoint at this log position for verification, and keeps it until the lease ends."""
     def __init__(
         self,
         *,
@@ -104,22 +102,22 @@ class TakeSnapshotRequest(_message.Message):
     snapshot_id: _builtins.str
     repository: _builtins.str
     rate_limit: _builtins.int
-    """Maximum bytes read per second; 0: no limit."""
+    """Maximum bytes read per second, or 0 for no limit."""
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
+    """The maximum message size in bytes. Defaults to 4 MiB. A manifest may need 24 MiB."""
     full: _builtins.bool
-    """Read and upload all records, and share no object with other snapshots. See `SnapshotProgress.full`."""
+    """Read and upload all records, without sharing objects with other snapshots."""
     writer_id: _builtins.str
-    """The name of the job in its notes in the repository. The packs since its first note are those of earlier attempts."""
+    """Identifies the job in its repository markers. Packs written since its first marker come from earlier attempts."""
     stall_ms: _builtins.int
-    """After this time, a request to a repository in a directory is overdue. 0: ten minutes."""
+    """How long a request to a directory repository may take before it is considered overdue. Defaults to ten minutes."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The databases to back up. If empty, all databases."""
 
     @_builtins.property
     def protection(self) -> _node_pb2.RepositoryProtection:
-        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
+        """The node rejects a repository that does not match. If unset, the node checks only against its own key."""
 
     def __init__(
         self,
@@ -186,17 +184,19 @@ class SnapshotProgress(_message.Message):
     bytes_uploaded: _builtins.int
     records: _builtins.int
     manifest_draft: _builtins.bytes
-    """Only with PHASE_DONE: the draft of the manifest. The owner of the lease publishes it."""
+    """The draft manifest, which the lease owner publishes. Set only with PHASE_DONE."""
     bytes_downloaded: _builtins.int
-    """Bytes of packs that the worker has fetched from the repository, mostly the signatures for deltas."""
+    """Pack bytes that the worker downloaded from the repository, mostly signatures for computing deltas."""
     definitions_digest: _builtins.str
-    """As in ContentIdProgress. Empty: the store has no checksums, so the other replicas must read their records."""
+    """As in ContentIdProgress. Empty if the store has no checksums, so the other replicas must read their records."""
     packs_total: _builtins.int
-    """Before the pages: the packs that failed attempts have left, and how many of their indexes the worker has read."""
+    """Before reading pages, the worker reads the indexes of the packs left by failed attempts. These two fields report
+    the progress of that step.
+    """
     packs_done: _builtins.int
     @_builtins.property
     def repository_wait(self) -> _node_pb2.RepositoryWait:
-        """While a request to the repository is pending, the worker reports that twice a second."""
+        """Reported twice a second while a repository request is pending."""
 
     def __init__(
         self,
@@ -233,14 +233,14 @@ class ComputeContentIdRequest(_message.Message):
     DIGESTS_SUFFICE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     rate_limit: _builtins.int
-    """Maximum bytes read per second; 0: no limit."""
+    """Maximum bytes read per second, or 0 for no limit."""
     digests_suffice: _builtins.bool
-    """The caller needs only `checksum` and `definitions_digest`. If the node has them at hand, it sends one message and
-    starts no worker. A diverged node always reads its records.
+    """The caller needs only `checksum` and `definitions_digest`. If they are readily available, the node sends one
+    message without starting a worker. A diverged node always reads its records.
     """
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The databases to include. If empty, all databases."""
 
     def __init__(
         self,
@@ -276,15 +276,15 @@ class ContentIdProgress(_message.Message):
     bytes_read: _builtins.int
     records: _builtins.int
     content_id: _builtins.str
-    """Only in the last message: the content id that a snapshot of this node's state would have."""
+    """Set only in the last message: the content id that a snapshot of this node's state would have."""
     checksum: _builtins.str
     """The digest of this node's rolling checksums and counts."""
     reread_reason: _builtins.str
-    """Not empty: the pages did not match the checksums in this way, so the node reads all records again."""
+    """If set, describes a mismatch between pages and checksums, because of which the node is rereading all records."""
     diverged: _builtins.bool
-    """The node counted as diverged at the log position, so it reads all records."""
+    """The node was marked as diverged at this log position, so it reads all records."""
     definitions_digest: _builtins.str
-    """The digest of the definitions of the databases. Set together with `checksum`."""
+    """The digest of the database definitions. Set together with `checksum`."""
     def __init__(
         self,
         *,
@@ -317,8 +317,8 @@ class RecordVerificationRequest(_message.Message):
     index: _builtins.int
     """The index of the log position at which the replicas were compared."""
     only_first: _builtins.bool
-    """Change nothing if a node counts as diverged already. A node sets this if its own scrub has found damage: the cause
-    may be a bug that all nodes have.
+    """Do nothing if any node is already marked as diverged. A node sets this when its own scrub finds damage, because
+    the cause may be a bug that affects all nodes.
     """
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -326,7 +326,7 @@ class RecordVerificationRequest(_message.Message):
 
     @_builtins.property
     def cleared_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """These nodes had diverged earlier, and all their records now equal those of the majority. They serve again."""
+        """Previously diverged nodes whose records now all match the majority. They resume serving."""
 
     def __init__(
         self,
@@ -399,7 +399,7 @@ class GetClientLatencyRequest(_message.Message):
 
     SINCE_FIELD_NUMBER: _builtins.int
     since: _builtins.int
-    """The `second` of an earlier answer: return only later seconds. 0: all that are kept, which are the last ten."""
+    """Return only data after this `second` from an earlier response. If 0, return all retained data (ten seconds)."""
     def __init__(
         self,
         *,
@@ -422,13 +422,13 @@ class GetClientLatencyResponse(_message.Message):
     READS_FIELD_NUMBER: _builtins.int
     WRITES_FIELD_NUMBER: _builtins.int
     second: _builtins.int
-    """The last complete second in this answer. The node counts seconds from the start of its machine."""
+    """The last complete second in this response, counted from the boot of the node's machine."""
     seconds: _builtins.int
-    """The number of seconds in this answer."""
+    """The number of seconds in this response."""
     @_builtins.property
     def reads(self) -> Global___LatencyHistogram:
-        """Calls of the service Records: `writes` are Write, and `reads` are all calls that read. A stream counts until its
-        first answer, because its whole duration depends on the number of records, and on the client.
+        """Calls to the Records service: `writes` covers Write, and `reads` covers all read methods. A stream is measured up
+        to its first response, because its total duration depends on the number of records and on the client.
         """
 
     @_builtins.property
@@ -451,7 +451,7 @@ Global___GetClientLatencyResponse: _TypeAlias = GetClientLatencyResponse  # noqa
 
 @_typing.final
 class LatencyHistogram(_message.Message):
-    """The number of calls by latency. The latency is the time on the node, from the arrival of a call to its answer.
+    """The number of calls by latency. The latency is the time on the node, from the arrival of a call to its response.
     `upper_us` and `calls` have the same length.
     """
 
@@ -461,7 +461,7 @@ class LatencyHistogram(_message.Message):
     CALLS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def upper_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The upper limits of the latencies in microseconds, ascending."""
+        """The upper bounds of the buckets in microseconds, in ascending order."""
 
     @_builtins.property
     def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...

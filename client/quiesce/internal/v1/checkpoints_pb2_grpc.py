@@ -27,8 +27,8 @@ if _version_not_supported:
 
 
 class CheckpointsStub:
-    """The steps of a backup on the nodes: see docs/how-backups-work.md. Offered by every node, also while it is drained.
-    A response has at most 4 MiB, unless the request allows more.
+    """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
+    Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -75,59 +75,59 @@ class CheckpointsStub:
 
 
 class CheckpointsServicer:
-    """The steps of a backup on the nodes: see docs/how-backups-work.md. Offered by every node, also while it is drained.
-    A response has at most 4 MiB, unless the request allows more.
+    """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
+    Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def CheckRepository(self, request, context):
-        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-        REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+        """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
+        REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Checkpoint(self, request, context):
-        """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-        at exactly this log position.
+        """Leader only. Writes a checkpoint command to the log. The leased node takes a checkpoint of its store at exactly
+        that log position.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TakeSnapshot(self, request, context):
-        """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-        call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
+        """Leased node only. Starts the worker that uploads the checkpoint, and streams its progress. Cancelling the call
+        stops the worker. The last message contains the manifest, and can be up to 24 MiB.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ComputeContentId(self, request, context):
-        """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-        suffice. If the call is cancelled, the worker stops.
+        """Used for replica verification. Returns the digests of this node's checkpoint for a lease epoch, and computes the
+        content id if the digests are not sufficient. Cancelling the call stops the worker.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordVerification(self, request, context):
-        """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-        if no voter would be left to serve reads.
+        """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
+        left to serve reads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteCheckpoint(self, request, context):
-        """Only on the node with the lease. Removes the checkpoint of an epoch.
+        """Leased node only. Deletes the checkpoint for a lease epoch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetClientLatency(self, request, context):
-        """Returns the latencies of client calls on this node in the last seconds.
+        """Returns the latencies of client calls on this node over the last few seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -180,8 +180,8 @@ def add_CheckpointsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Checkpoints:
-    """The steps of a backup on the nodes: see docs/how-backups-work.md. Offered by every node, also while it is drained.
-    A response has at most 4 MiB, unless the request allows more.
+    """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
+    Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @staticmethod

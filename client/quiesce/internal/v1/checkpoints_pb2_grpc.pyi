@@ -28,8 +28,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CheckpointsStub:
-    """The steps of a backup on the nodes: see docs/how-backups-work.md. Offered by every node, also while it is drained.
-    A response has at most 4 MiB, unless the request allows more.
+    """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
+    Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -37,65 +37,65 @@ class CheckpointsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CheckpointsAsyncStub: ...
     CheckRepository: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.CheckRepositoryRequest, _checkpoints_pb2.CheckRepositoryResponse]
-    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-    REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+    """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
+    REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
     """
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]
-    """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-    at exactly this log position.
+    """Leader only. Writes a checkpoint command to the log. The leased node takes a checkpoint of its store at exactly
+    that log position.
     """
     TakeSnapshot: _grpc.UnaryStreamMultiCallable[_checkpoints_pb2.TakeSnapshotRequest, _checkpoints_pb2.SnapshotProgress]
-    """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-    call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
+    """Leased node only. Starts the worker that uploads the checkpoint, and streams its progress. Cancelling the call
+    stops the worker. The last message contains the manifest, and can be up to 24 MiB.
     """
     ComputeContentId: _grpc.UnaryStreamMultiCallable[_checkpoints_pb2.ComputeContentIdRequest, _checkpoints_pb2.ContentIdProgress]
-    """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-    suffice. If the call is cancelled, the worker stops.
+    """Used for replica verification. Returns the digests of this node's checkpoint for a lease epoch, and computes the
+    content id if the digests are not sufficient. Cancelling the call stops the worker.
     """
     RecordVerification: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.RecordVerificationRequest, _checkpoints_pb2.RecordVerificationResponse]
-    """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-    if no voter would be left to serve reads.
+    """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
+    left to serve reads.
     """
     DeleteCheckpoint: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.DeleteCheckpointRequest, _checkpoints_pb2.DeleteCheckpointResponse]
-    """Only on the node with the lease. Removes the checkpoint of an epoch."""
+    """Leased node only. Deletes the checkpoint for a lease epoch."""
     GetClientLatency: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.GetClientLatencyRequest, _checkpoints_pb2.GetClientLatencyResponse]
-    """Returns the latencies of client calls on this node in the last seconds."""
+    """Returns the latencies of client calls on this node over the last few seconds."""
 
 @_typing.type_check_only
 class CheckpointsAsyncStub(CheckpointsStub):
-    """The steps of a backup on the nodes: see docs/how-backups-work.md. Offered by every node, also while it is drained.
-    A response has at most 4 MiB, unless the request allows more.
+    """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
+    Responses are limited to 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CheckRepository: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.CheckRepositoryRequest, _checkpoints_pb2.CheckRepositoryResponse]  # type: ignore[assignment]
-    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-    REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+    """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
+    REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
     """
     Checkpoint: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]  # type: ignore[assignment]
-    """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-    at exactly this log position.
+    """Leader only. Writes a checkpoint command to the log. The leased node takes a checkpoint of its store at exactly
+    that log position.
     """
     TakeSnapshot: _aio.UnaryStreamMultiCallable[_checkpoints_pb2.TakeSnapshotRequest, _checkpoints_pb2.SnapshotProgress]  # type: ignore[assignment]
-    """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-    call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
+    """Leased node only. Starts the worker that uploads the checkpoint, and streams its progress. Cancelling the call
+    stops the worker. The last message contains the manifest, and can be up to 24 MiB.
     """
     ComputeContentId: _aio.UnaryStreamMultiCallable[_checkpoints_pb2.ComputeContentIdRequest, _checkpoints_pb2.ContentIdProgress]  # type: ignore[assignment]
-    """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-    suffice. If the call is cancelled, the worker stops.
+    """Used for replica verification. Returns the digests of this node's checkpoint for a lease epoch, and computes the
+    content id if the digests are not sufficient. Cancelling the call stops the worker.
     """
     RecordVerification: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.RecordVerificationRequest, _checkpoints_pb2.RecordVerificationResponse]  # type: ignore[assignment]
-    """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-    if no voter would be left to serve reads.
+    """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
+    left to serve reads.
     """
     DeleteCheckpoint: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.DeleteCheckpointRequest, _checkpoints_pb2.DeleteCheckpointResponse]  # type: ignore[assignment]
-    """Only on the node with the lease. Removes the checkpoint of an epoch."""
+    """Leased node only. Deletes the checkpoint for a lease epoch."""
     GetClientLatency: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.GetClientLatencyRequest, _checkpoints_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
-    """Returns the latencies of client calls on this node in the last seconds."""
+    """Returns the latencies of client calls on this node over the last few seconds."""
 
 class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
-    """The steps of a backup on the nodes: see docs/how-backups-work.md. Offered by every node, also while it is drained.
-    A response has at most 4 MiB, unless the request allows more.
+    """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
+    Responses are limited to 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -104,8 +104,8 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.CheckRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_checkpoints_pb2.CheckRepositoryResponse, _abc.Awaitable[_checkpoints_pb2.CheckRepositoryResponse]]:
-        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-        REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+        """Checks that this node can write to a repository. Fails with NODE_CANNOT_WRITE if it cannot, or with
+        REPOSITORY_UNREACHABLE if the repository is currently unreachable from this node.
         """
 
     @_abc_1.abstractmethod
@@ -114,8 +114,8 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.CheckpointRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.CheckpointPosition, _abc.Awaitable[_node_pb2.CheckpointPosition]]:
-        """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-        at exactly this log position.
+        """Leader only. Writes a checkpoint command to the log. The leased node takes a checkpoint of its store at exactly
+        that log position.
         """
 
     @_abc_1.abstractmethod
@@ -124,8 +124,8 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.TakeSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_checkpoints_pb2.SnapshotProgress], _abc.AsyncIterator[_checkpoints_pb2.SnapshotProgress]]:
-        """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-        call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
+        """Leased node only. Starts the worker that uploads the checkpoint, and streams its progress. Cancelling the call
+        stops the worker. The last message contains the manifest, and can be up to 24 MiB.
         """
 
     @_abc_1.abstractmethod
@@ -134,8 +134,8 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.ComputeContentIdRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_checkpoints_pb2.ContentIdProgress], _abc.AsyncIterator[_checkpoints_pb2.ContentIdProgress]]:
-        """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-        suffice. If the call is cancelled, the worker stops.
+        """Used for replica verification. Returns the digests of this node's checkpoint for a lease epoch, and computes the
+        content id if the digests are not sufficient. Cancelling the call stops the worker.
         """
 
     @_abc_1.abstractmethod
@@ -144,8 +144,8 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.RecordVerificationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_checkpoints_pb2.RecordVerificationResponse, _abc.Awaitable[_checkpoints_pb2.RecordVerificationResponse]]:
-        """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-        if no voter would be left to serve reads.
+        """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
+        left to serve reads.
         """
 
     @_abc_1.abstractmethod
@@ -154,7 +154,7 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.DeleteCheckpointRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_checkpoints_pb2.DeleteCheckpointResponse, _abc.Awaitable[_checkpoints_pb2.DeleteCheckpointResponse]]:
-        """Only on the node with the lease. Removes the checkpoint of an epoch."""
+        """Leased node only. Deletes the checkpoint for a lease epoch."""
 
     @_abc_1.abstractmethod
     def GetClientLatency(
@@ -162,6 +162,6 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _checkpoints_pb2.GetClientLatencyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_checkpoints_pb2.GetClientLatencyResponse, _abc.Awaitable[_checkpoints_pb2.GetClientLatencyResponse]]:
-        """Returns the latencies of client calls on this node in the last seconds."""
+        """Returns the latencies of client calls on this node over the last few seconds."""
 
 def add_CheckpointsServicer_to_server(servicer: CheckpointsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -30,9 +30,9 @@ class SetKeyOwnersRequest(_message.Message):
         CLUSTER_FIELD_NUMBER: _builtins.int
         POSITION_FIELD_NUMBER: _builtins.int
         key: _builtins.bytes
-        """The stored bytes of the key, without the ids of database and index: see docs/formats/index-key.md."""
+        """The stored bytes of the key, without the database and index ids: see docs/formats/index-key.md."""
         cluster: _builtins.int
-        """A record that has the key. Not set: the key is removed."""
+        """The record that the key points to. If unset, the key is removed."""
         position: _builtins.int
         def __init__(
             self,
@@ -120,17 +120,21 @@ class PublishRecoveredRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     TALLIES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
-    """The hidden database, and the name that it gets."""
+    """The current name of the hidden database, and its final name."""
     new_name: _builtins.str
     replaced_name: _builtins.str
-    """If another database has `new_name`, it gets this name in the same step. Empty: the request is refused then."""
+    """If a database called `new_name` exists, it is atomically renamed to this name. If empty, a name conflict is an
+    error.
+    """
     @_builtins.property
     def source(self) -> Global___UsedIds:
-        """The database in the snapshot. Its `database_id` is 0 if the snapshot is not of this cluster or an ancestor."""
+        """The ids used by the database in the snapshot. `database_id` is 0 unless the snapshot comes from this cluster or
+        one of its ancestors.
+        """
 
     @_builtins.property
     def tallies(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishRecoveredRequest.Tally]:
-        """What the record clusters must have. All others must be empty."""
+        """The expected record count and checksum of each record cluster. Unlisted record clusters must be empty."""
 
     def __init__(
         self,
@@ -166,7 +170,7 @@ Global___PublishRecoveredResponse: _TypeAlias = PublishRecoveredResponse  # noqa
 
 @_typing.final
 class UsedIds(_message.Message):
-    """The record ids that a database has given out or reserved."""
+    """The record ids that a database has assigned or reserved."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -200,7 +204,7 @@ class UsedIds(_message.Message):
     """The lowest record cluster id that was never used."""
     @_builtins.property
     def next_positions(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """By record cluster id, also for dropped ones."""
+        """The next position of each record cluster, keyed by id. Includes dropped record clusters."""
 
     def __init__(
         self,

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class DatabaseRecoveryStub:
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    A response has at most 4 MiB.
+    Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel):
@@ -50,18 +50,18 @@ class DatabaseRecoveryStub:
 
 class DatabaseRecoveryServicer:
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    A response has at most 4 MiB.
+    Responses are limited to 4 MiB.
     """
 
     def SetKeyOwners(self, request, context):
-        """Sets who has the keys of a DICTIONARY index in a hidden database.
+        """Sets which record each key of a DICTIONARY index points to, in a hidden database.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PublishRecovered(self, request, context):
-        """Checks a hidden database, and gives it its name.
+        """Verifies a hidden database, and makes it visible under its final name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -90,7 +90,7 @@ def add_DatabaseRecoveryServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class DatabaseRecovery:
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    A response has at most 4 MiB.
+    Responses are limited to 4 MiB.
     """
 
     @staticmethod

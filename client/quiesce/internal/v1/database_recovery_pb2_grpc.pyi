@@ -28,7 +28,7 @@ GRPC_VERSION: str
 
 class DatabaseRecoveryStub:
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    A response has at most 4 MiB.
+    Responses are limited to 4 MiB.
     """
 
     @_typing.overload
@@ -36,25 +36,25 @@ class DatabaseRecoveryStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DatabaseRecoveryAsyncStub: ...
     SetKeyOwners: _grpc.UnaryUnaryMultiCallable[_database_recovery_pb2.SetKeyOwnersRequest, _database_recovery_pb2.SetKeyOwnersResponse]
-    """Sets who has the keys of a DICTIONARY index in a hidden database."""
+    """Sets which record each key of a DICTIONARY index points to, in a hidden database."""
     PublishRecovered: _grpc.UnaryUnaryMultiCallable[_database_recovery_pb2.PublishRecoveredRequest, _database_recovery_pb2.PublishRecoveredResponse]
-    """Checks a hidden database, and gives it its name."""
+    """Verifies a hidden database, and makes it visible under its final name."""
 
 @_typing.type_check_only
 class DatabaseRecoveryAsyncStub(DatabaseRecoveryStub):
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    A response has at most 4 MiB.
+    Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetKeyOwners: _aio.UnaryUnaryMultiCallable[_database_recovery_pb2.SetKeyOwnersRequest, _database_recovery_pb2.SetKeyOwnersResponse]  # type: ignore[assignment]
-    """Sets who has the keys of a DICTIONARY index in a hidden database."""
+    """Sets which record each key of a DICTIONARY index points to, in a hidden database."""
     PublishRecovered: _aio.UnaryUnaryMultiCallable[_database_recovery_pb2.PublishRecoveredRequest, _database_recovery_pb2.PublishRecoveredResponse]  # type: ignore[assignment]
-    """Checks a hidden database, and gives it its name."""
+    """Verifies a hidden database, and makes it visible under its final name."""
 
 class DatabaseRecoveryServicer(metaclass=_abc_1.ABCMeta):
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
-    A response has at most 4 MiB.
+    Responses are limited to 4 MiB.
     """
 
     @_abc_1.abstractmethod
@@ -63,7 +63,7 @@ class DatabaseRecoveryServicer(metaclass=_abc_1.ABCMeta):
         request: _database_recovery_pb2.SetKeyOwnersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_database_recovery_pb2.SetKeyOwnersResponse, _abc.Awaitable[_database_recovery_pb2.SetKeyOwnersResponse]]:
-        """Sets who has the keys of a DICTIONARY index in a hidden database."""
+        """Sets which record each key of a DICTIONARY index points to, in a hidden database."""
 
     @_abc_1.abstractmethod
     def PublishRecovered(
@@ -71,6 +71,6 @@ class DatabaseRecoveryServicer(metaclass=_abc_1.ABCMeta):
         request: _database_recovery_pb2.PublishRecoveredRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_database_recovery_pb2.PublishRecoveredResponse, _abc.Awaitable[_database_recovery_pb2.PublishRecoveredResponse]]:
-        """Checks a hidden database, and gives it its name."""
+        """Verifies a hidden database, and makes it visible under its final name."""
 
 def add_DatabaseRecoveryServicer_to_server(servicer: DatabaseRecoveryServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class NodeRestoreStub:
-    """The steps of Snapshots.Restore on one node. Offered by every node. A response has at most 4 MiB.
+    """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB.
     """
 
     def __init__(self, channel):
@@ -49,19 +49,20 @@ class NodeRestoreStub:
 
 
 class NodeRestoreServicer:
-    """The steps of Snapshots.Restore on one node. Offered by every node. A response has at most 4 MiB.
+    """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB.
     """
 
     def PrepareRestore(self, request, context):
-        """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-        not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+        """Durably records that this node will be a member of a new cluster, and has not participated in it yet. This allows
+        the node to finish its restore after the other members have formed the cluster. The node must be awaiting a
+        restore.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster.
+        """Loads a snapshot, then starts the node as a member of the new cluster. The node must be awaiting a restore.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -89,7 +90,7 @@ def add_NodeRestoreServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeRestore:
-    """The steps of Snapshots.Restore on one node. Offered by every node. A response has at most 4 MiB.
+    """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB.
     """
 
     @staticmethod

@@ -28,33 +28,35 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class NodeRestoreStub:
-    """The steps of Snapshots.Restore on one node. Offered by every node. A response has at most 4 MiB."""
+    """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> NodeRestoreAsyncStub: ...
     PrepareRestore: _grpc.UnaryUnaryMultiCallable[_node_restore_pb2.PrepareRestoreRequest, _node_restore_pb2.PrepareRestoreResponse]
-    """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-    not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+    """Durably records that this node will be a member of a new cluster, and has not participated in it yet. This allows
+    the node to finish its restore after the other members have formed the cluster. The node must be awaiting a
+    restore.
     """
     Restore: _grpc.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]
-    """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
+    """Loads a snapshot, then starts the node as a member of the new cluster. The node must be awaiting a restore."""
 
 @_typing.type_check_only
 class NodeRestoreAsyncStub(NodeRestoreStub):
-    """The steps of Snapshots.Restore on one node. Offered by every node. A response has at most 4 MiB."""
+    """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     PrepareRestore: _aio.UnaryUnaryMultiCallable[_node_restore_pb2.PrepareRestoreRequest, _node_restore_pb2.PrepareRestoreResponse]  # type: ignore[assignment]
-    """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-    not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+    """Durably records that this node will be a member of a new cluster, and has not participated in it yet. This allows
+    the node to finish its restore after the other members have formed the cluster. The node must be awaiting a
+    restore.
     """
     Restore: _aio.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
-    """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
+    """Loads a snapshot, then starts the node as a member of the new cluster. The node must be awaiting a restore."""
 
 class NodeRestoreServicer(metaclass=_abc_1.ABCMeta):
-    """The steps of Snapshots.Restore on one node. Offered by every node. A response has at most 4 MiB."""
+    """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB."""
 
     @_abc_1.abstractmethod
     def PrepareRestore(
@@ -62,8 +64,9 @@ class NodeRestoreServicer(metaclass=_abc_1.ABCMeta):
         request: _node_restore_pb2.PrepareRestoreRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_restore_pb2.PrepareRestoreResponse, _abc.Awaitable[_node_restore_pb2.PrepareRestoreResponse]]:
-        """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-        not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+        """Durably records that this node will be a member of a new cluster, and has not participated in it yet. This allows
+        the node to finish its restore after the other members have formed the cluster. The node must be awaiting a
+        restore.
         """
 
     @_abc_1.abstractmethod
@@ -72,6 +75,6 @@ class NodeRestoreServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.RestoreNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
-        """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
+        """Loads a snapshot, then starts the node as a member of the new cluster. The node must be awaiting a restore."""
 
 def add_NodeRestoreServicer_to_server(servicer: NodeRestoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -31,10 +31,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class PeerHello(_message.Message):
-    """What the nodes of one cluster send each other through their internal ports, and what the log contains. Clients do not
-    need it. How these messages travel: see docs/formats/internal-port.md.
+    """The messages that nodes exchange over their internal ports, and the contents of the Raft log. Clients do not need
+    this file. For the transport, see docs/formats/internal-port.md.
 
-    The first message of each connection: what is called, who calls, and whom.
+    The first message on each connection. It identifies the method, the caller and the intended receiver.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -47,45 +47,47 @@ class PeerHello(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         METHOD_UNSPECIFIED: PeerHello._Method.ValueType  # 0
         METHOD_SEND_MESSAGES: PeerHello._Method.ValueType  # 1
-        """Sends Raft messages in order, until the caller closes the connection: RaftBatch*. There is no answer."""
+        """Sends Raft messages in order, until the caller closes the connection: RaftBatch*. There is no response."""
         METHOD_OFFER_STATE: PeerHello._Method.ValueType  # 2
         """Offers a checkpoint to a follower, and returns which parts of it the follower already has: StateOffer,
         ReceivedState.
         """
         METHOD_TRANSFER_STATE: PeerHello._Method.ValueType  # 3
-        """Sends a checkpoint of the store to a follower that is too far behind, and returns after it is installed:
-        StateChunk*, StateInstalled. The first message has the header. The others have the parts that the follower lacks.
+        """Sends a store checkpoint to a follower that is too far behind, and returns once it is installed: StateChunk*,
+        StateInstalled. The first message contains the header, and the rest contain the parts that the follower is
+        missing.
         """
         METHOD_MEET: PeerHello._Method.ValueType  # 4
-        """An initial member of a new cluster calls this on each other initial member, before it takes part for the first
-        time: MeetRequest, MeetResponse.
+        """The bootstrap handshake: MeetRequest, MeetResponse. Each initial member of a new cluster calls this on every
+        other initial member before it first participates in Raft.
         """
         METHOD_GET_ACKNOWLEDGED: PeerHello._Method.ValueType  # 5
-        """Returns up to which entry the calling node has acknowledged the log to this leader: GetAcknowledgedRequest,
-        GetAcknowledgedResponse. A node calls this if a message claims more than it has in its log. It uses the leader's
-        address in the membership.
+        """Returns the last log entry that the caller acknowledged to this leader: GetAcknowledgedRequest,
+        GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is. It
+        uses the leader's address from the membership.
         """
 
     class Method(_Method, metaclass=_MethodEnumTypeWrapper): ...
     METHOD_UNSPECIFIED: PeerHello.Method.ValueType  # 0
     METHOD_SEND_MESSAGES: PeerHello.Method.ValueType  # 1
-    """Sends Raft messages in order, until the caller closes the connection: RaftBatch*. There is no answer."""
+    """Sends Raft messages in order, until the caller closes the connection: RaftBatch*. There is no response."""
     METHOD_OFFER_STATE: PeerHello.Method.ValueType  # 2
     """Offers a checkpoint to a follower, and returns which parts of it the follower already has: StateOffer,
     ReceivedState.
     """
     METHOD_TRANSFER_STATE: PeerHello.Method.ValueType  # 3
-    """Sends a checkpoint of the store to a follower that is too far behind, and returns after it is installed:
-    StateChunk*, StateInstalled. The first message has the header. The others have the parts that the follower lacks.
+    """Sends a store checkpoint to a follower that is too far behind, and returns once it is installed: StateChunk*,
+    StateInstalled. The first message contains the header, and the rest contain the parts that the follower is
+    missing.
     """
     METHOD_MEET: PeerHello.Method.ValueType  # 4
-    """An initial member of a new cluster calls this on each other initial member, before it takes part for the first
-    time: MeetRequest, MeetResponse.
+    """The bootstrap handshake: MeetRequest, MeetResponse. Each initial member of a new cluster calls this on every
+    other initial member before it first participates in Raft.
     """
     METHOD_GET_ACKNOWLEDGED: PeerHello.Method.ValueType  # 5
-    """Returns up to which entry the calling node has acknowledged the log to this leader: GetAcknowledgedRequest,
-    GetAcknowledgedResponse. A node calls this if a message claims more than it has in its log. It uses the leader's
-    address in the membership.
+    """Returns the last log entry that the caller acknowledged to this leader: GetAcknowledgedRequest,
+    GetAcknowledgedResponse. A node calls this when a message implies that its log should be longer than it is. It
+    uses the leader's address from the membership.
     """
 
     METHOD_FIELD_NUMBER: _builtins.int
@@ -99,13 +101,11 @@ class PeerHello(_message.Message):
     """With METHOD_MEET: the name of the cluster, because a new cluster has no id yet."""
     from_node_id: _builtins.int
     from_address: _builtins.str
-    """The caller's address. The receiver of Raft messages needs it to answer a new member whose addition it has not
-    applied yet.
-    """
+    """The caller's address. The receiver needs it to reply to a new member before it has applied the membership change."""
     level: _builtins.int
     """The highest command level that the caller supports."""
     to_node_id: _builtins.int
-    """The node that the caller expects at this address. Any other node refuses the call."""
+    """The node that the caller expects at this address. Any other node rejects the call."""
     def __init__(
         self,
         *,
@@ -140,23 +140,27 @@ class RaftBatch(_message.Message):
     DISK_SLOW_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
-    """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
+    """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0 if not reported."""
     disk_full: _builtins.bool
-    """The sender's disk is full. It should lead only if no other node can."""
+    """The sender's disk is full, so it should be the leader only if no other node can."""
     refuses_writes: _builtins.bool
-    """The sender refuses the writes of clients, because disks are full. If it leads, its followers may use their reserve."""
+    """The sender is rejecting client writes because of full disks. If it is the leader, followers may use their disk
+    reserve.
+    """
     dropped_databases: _builtins.int
-    """How many databases were ever dropped in the sender's state. A follower with fewer may use its reserve to catch up."""
+    """The total number of database drops that the sender has applied. A follower with a lower count may use its disk
+    reserve to catch up.
+    """
     reserve_exhausted: _builtins.bool
     """The sender has used up its reserve, so it has no space even for sessions and backups."""
     change_log_limit: _builtins.int
-    """The size that the change log may have on the sender's disk, in bytes. 0: not reported."""
+    """The maximum size of the change log on the sender's disk, in bytes, or 0 if not reported."""
     first_log_index: _builtins.int
     """The first entry in the sender's log. Followers keep the entries that their leader keeps."""
     fsync_ms: _builtins.int
     """The recent mean time of a write to the sender's log, as in `DiskLatency`."""
     disk_slow: _builtins.bool
-    """The sender's disk is much slower than the disk of another voter, which should lead instead."""
+    """The sender's disk is much slower than another voter's, so that voter should be the leader instead."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -190,7 +194,7 @@ Global___RaftBatch: _TypeAlias = RaftBatch  # noqa: Y015
 
 @_typing.final
 class ReplicaReport(_message.Message):
-    """What a node tells all other nodes about its store. See docs/decisions/0190-a-node-repairs-its-store.md."""
+    """The store health that a node reports to all its peers. See docs/decisions/0190-a-node-repairs-its-store.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -202,24 +206,24 @@ class ReplicaReport(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         HEALTH_UNSPECIFIED: ReplicaReport._Health.ValueType  # 0
         HEALTH_SOUND: ReplicaReport._Health.ValueType  # 1
-        """No fault of this store is known."""
+        """The store has no known faults."""
         HEALTH_VERIFIED: ReplicaReport._Health.ValueType  # 2
-        """The node has read its whole store since it learned of a fault in the cluster, and has found no damage."""
+        """After learning of a fault in the cluster, the node read its whole store and found no damage."""
         HEALTH_FAULTY: ReplicaReport._Health.ValueType  # 3
         """The store differs from the majority, or the scrub has found damage in it."""
         HEALTH_REPAIRING: ReplicaReport._Health.ValueType  # 4
-        """The node has set its store aside, and waits for a new one."""
+        """The node has moved its store aside, and is waiting for a replacement."""
 
     class Health(_Health, metaclass=_HealthEnumTypeWrapper): ...
     HEALTH_UNSPECIFIED: ReplicaReport.Health.ValueType  # 0
     HEALTH_SOUND: ReplicaReport.Health.ValueType  # 1
-    """No fault of this store is known."""
+    """The store has no known faults."""
     HEALTH_VERIFIED: ReplicaReport.Health.ValueType  # 2
-    """The node has read its whole store since it learned of a fault in the cluster, and has found no damage."""
+    """After learning of a fault in the cluster, the node read its whole store and found no damage."""
     HEALTH_FAULTY: ReplicaReport.Health.ValueType  # 3
     """The store differs from the majority, or the scrub has found damage in it."""
     HEALTH_REPAIRING: ReplicaReport.Health.ValueType  # 4
-    """The node has set its store aside, and waits for a new one."""
+    """The node has moved its store aside, and is waiting for a replacement."""
 
     @_typing.final
     class DigestsEntry(_message.Message):
@@ -248,7 +252,9 @@ class ReplicaReport(_message.Message):
     VOTERS_FIELD_NUMBER: _builtins.int
     health: Global___ReplicaReport.Health.ValueType
     min_index: _builtins.int
-    """The node asks for a comparison at this index or later. During a repair, the new store must not be older either."""
+    """The node requests a comparison at this log index or later. During a repair, this is also the minimum index of the
+    new store.
+    """
     @_builtins.property
     def digests(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """The digests of the store at the latest `compare_replicas` commands, by log index."""
@@ -337,7 +343,7 @@ class ReceivedState(_message.Message):
     FILE_NAME_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     file_name: _builtins.str
-    """A file that is partly received, and the number of received bytes. Empty: none."""
+    """A partially received file, if any, and the number of bytes received."""
     offset: _builtins.int
     @_builtins.property
     def files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -397,7 +403,7 @@ class StateChunk(_message.Message):
     offset: _builtins.int
     data: _builtins.bytes
     file_crc32: _builtins.int
-    """Only in the last chunk of a file: the CRC-32 of the whole file."""
+    """Set only in the last chunk of a file: the CRC-32 of the whole file."""
     last: _builtins.bool
     @_builtins.property
     def header(self) -> Global___StateChunk.Header: ...
@@ -465,11 +471,13 @@ class MeetResponse(_message.Message):
     HAS_MET_ALL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     has_met_all: _builtins.bool
-    """Whether the answering node has met all initial members. Then it may already rely on votes and acknowledgements of
-    the calling node.
+    """Whether the responding node has completed the handshake with all initial members. If so, it may already be
+    relying on the caller's votes and acknowledgements.
     """
     cluster_id: _builtins.str
-    """The id of the cluster if `has_met_all`. Otherwise the id that the node would accept; empty: it knows none yet."""
+    """The cluster id if `has_met_all` is true. Otherwise, the id that the node would accept, or empty if it has none
+    yet.
+    """
     def __init__(
         self,
         *,
@@ -506,7 +514,7 @@ class GetAcknowledgedResponse(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     term: _builtins.int
-    """The term in which the answering node leads. 0: it is not the leader."""
+    """The term in which the responding node is the leader, or 0 if it is not the leader."""
     index: _builtins.int
     """The last entry that the calling node has acknowledged in this term."""
     def __init__(
@@ -525,7 +533,7 @@ Global___GetAcknowledgedResponse: _TypeAlias = GetAcknowledgedResponse  # noqa: 
 
 @_typing.final
 class LogEntry(_message.Message):
-    """The data of a log entry. Many commands share an entry and its fsync."""
+    """The payload of a log entry. Commands are batched into one entry, so that they share an fsync."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -596,19 +604,21 @@ class Command(_message.Message):
     level stops before the entry.
     """
     user: _builtins.str
-    """Who has asked for the command. Empty: no user is known."""
+    """The user who requested the command, or empty if unknown."""
     clock_lead_ms: _builtins.int
     """For the change log. How far `time_ms` is ahead of the clocks. Usually 0."""
     clock_jumped: _builtins.bool
     """For the change log. The clocks have jumped since the previous command of this leader."""
     work_limit: _builtins.int
-    """For a write. It is refused if the count of the work of `user` has reached this value.
-    0: the write is neither refused nor counted.
+    """For a write: it is rejected if the cumulative work counter of `user` has reached this value. If 0, the write is
+    neither limited nor counted.
     """
     builds_indexes_in_steps: _builtins.bool
     """For `alter_schema`: it only adds the definitions of new indexes, and `build_index` fills them."""
     session_owner: _builtins.str
-    """For `open_session`: who may write in the session. Unlike `user`, never the user for whom a daemon works."""
+    """For `open_session`: the caller that may write in the session. Unlike `user`, this is never a user on whose behalf
+    a daemon is acting.
+    """
     @_builtins.property
     def open_session(self) -> _records_pb2.OpenSessionRequest: ...
     @_builtins.property
@@ -651,7 +661,9 @@ class Command(_message.Message):
     def change_account(self) -> Global___ChangeAccount: ...
     @_builtins.property
     def raise_level(self) -> _node_pb2.ClusterLevel:
-        """The leader proposes `raise_level` when all members support the new level. A held level stays as it is."""
+        """The leader proposes `raise_level` when all members support the new level. It has no effect while the level is
+        held.
+        """
 
     @_builtins.property
     def hold_level(self) -> _node_pb2.HoldLevelRequest: ...
@@ -741,7 +753,7 @@ class Membership(_message.Message):
         LEARNER_FIELD_NUMBER: _builtins.int
         node_id: _builtins.int
         address: _builtins.str
-        """host:port, or host:port@internal: the internal port is port + 10,000 unless the address names another one."""
+        """host:port, or host:port@internal_port. The internal port defaults to port + 10,000."""
         learner: _builtins.bool
         def __init__(
             self,
@@ -765,11 +777,11 @@ class Membership(_message.Message):
 
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ids of removed nodes, ascending. They are never used again."""
+        """Ids of removed nodes, in ascending order. They are never reused."""
 
     @_builtins.property
     def replacements(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.NodeReplacement]:
-        """Oldest first. A successor that is neither a member nor removed has still to be added."""
+        """Oldest first. A successor that is in neither `nodes` nor `removed` still needs to be added."""
 
     def __init__(
         self,
@@ -832,9 +844,9 @@ class Account(_message.Message):
     PASSWORD_HASH_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     password_hash: _builtins.str
-    """In the PHC string format. Empty: the user has no password."""
+    """In the PHC string format. Empty if the user has no password."""
     version: _builtins.int
-    """The index of the log entry that changed the account last."""
+    """The index of the log entry that last changed the account."""
     @_builtins.property
     def user(self) -> _users_pb2.User: ...
     def __init__(
@@ -861,10 +873,10 @@ class UserTable(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _builtins.int
     NONCE_FIELD_NUMBER: _builtins.int
     nonce: _builtins.bytes
-    """Bytes that give the object another name. Usually empty."""
+    """Extra bytes that give the stored object a different name. Usually empty."""
     @_builtins.property
     def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Account]:
-        """Sorted by the name of the user."""
+        """Sorted by user name."""
 
     def __init__(
         self,
@@ -891,7 +903,7 @@ class ChangeAccount(_message.Message):
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     delete: _builtins.bool
     expected_version: _builtins.int
-    """The version that the proposer has read; 0: the user does not exist. Otherwise the command fails."""
+    """The command fails unless the account is still at this version. 0 means that the user must not exist."""
     @_builtins.property
     def account(self) -> Global___Account: ...
     def __init__(
@@ -911,7 +923,7 @@ Global___ChangeAccount: _TypeAlias = ChangeAccount  # noqa: Y015
 
 @_typing.final
 class AuditState(_message.Message):
-    """The ends of the audit log, as replicated state."""
+    """The first and last positions of the audit log chains, as replicated state."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -961,7 +973,7 @@ class AuditState(_message.Message):
     SHARE_COUNTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def chains(self) -> _containers.MessageMap[_builtins.int, _audit_pb2.AuditChainState]:
-        """By the number of the AuditChain."""
+        """Keyed by AuditChain number."""
 
     @_builtins.property
     def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -969,7 +981,7 @@ class AuditState(_message.Message):
 
     @_builtins.property
     def share_counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The entries that count for the share of a user in a chain. A key is the number of the chain, `/`, and the user."""
+        """The number of entries that count towards each user's quota. Keys have the form `CHAIN_NUMBER/USER`."""
 
     def __init__(
         self,
@@ -1069,7 +1081,7 @@ Global___TrimChanges: _TypeAlias = TrimChanges  # noqa: Y015
 
 @_typing.final
 class BuildIndex(_message.Message):
-    """A step of an index build. It may be repeated. Does nothing if there is no such build."""
+    """One idempotent step of an index build. It has no effect if the build does not exist."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1087,10 +1099,10 @@ class BuildIndex(_message.Message):
     """The progress, for IndexBuild."""
     entries_added: _builtins.int
     complete: _builtins.bool
-    """All entries of the checkpoint are in earlier steps."""
+    """Earlier steps delivered all entries from the checkpoint."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Entries as the store has them, sorted. They come from a checkpoint in which the index was being built already."""
+        """Sorted index entries in storage format. They come from a checkpoint that was taken after the build started."""
 
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
@@ -1120,7 +1132,7 @@ Global___BuildIndex: _TypeAlias = BuildIndex  # noqa: Y015
 
 @_typing.final
 class FormerDatabases(_message.Message):
-    """The databases that have lost their name, by a drop or a recovery. The oldest comes first."""
+    """Databases that were dropped, or replaced by a recovery, oldest first."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1190,11 +1202,13 @@ class DivergedNodes(_message.Message):
     FOUND_AT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def named_at(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """By node id: the index of the log entry that named the node last."""
+        """For each node id, the index of the log entry that last marked the node as diverged."""
 
     @_builtins.property
     def found_at(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """By node id: the log index at which its store differed. The finding does not apply to a store that it got later."""
+        """For each node id, the log index at which its store differed. This does not apply to a store that it received
+        later.
+        """
 
     def __init__(
         self,
@@ -1212,7 +1226,7 @@ Global___DivergedNodes: _TypeAlias = DivergedNodes  # noqa: Y015
 
 @_typing.final
 class Outcome(_message.Message):
-    """The result of a command. A session keeps it, so that a retry gets the same answer."""
+    """The result of a command. A session keeps it, so that a retry gets the same response."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1227,8 +1241,8 @@ class Outcome(_message.Message):
     REPLICATION_FIELD_NUMBER: _builtins.int
     REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     request_digest: _builtins.bytes
-    """Only in outcomes that a session keeps: a digest of the request. So a different request with the same sequence
-    number is refused.
+    """A digest of the request, used to reject a different request with the same sequence number. Set only in outcomes
+    that are stored in a session.
     """
     @_builtins.property
     def failure(self) -> Global___Failure: ...
@@ -1289,7 +1303,7 @@ Global___Done: _TypeAlias = Done  # noqa: Y015
 
 @_typing.final
 class Failure(_message.Message):
-    """An error as a message: see docs/errors.md."""
+    """A serialized error: see docs/errors.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,4 +1,8 @@
-"""Aggregates and groups: count, min, max, sum and avg, and the functions that collect the values of rows."""
+"""GROUP BY and the aggregate functions.
+
+The planner separates aggregate calls from their surrounding expressions with `AggregateExtractor`, and `group_rows`
+computes them. count, min, max, sum and avg are defined here; list, set and the like are in collection_functions.py.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_su
 from quiesce.unicode import to_lower_case
 
 AGGREGATE_NAMES = frozenset(("count", "min", "max", "sum", "avg"))
-# The memory of an item that an aggregate collects, besides its content.
+# The memory overhead of each item that an aggregate collects.
 _COLLECTED_ITEM_BYTES = 200
 _PLAIN_NUMBERS = frozenset((int, Long, float))
 
@@ -33,13 +37,14 @@ class Aggregate(Collector):
         self._value: Any = None
 
     def add(self, value: Any) -> None:
-        """Add the value of a row. Null values are ignored. Except for a count, a collection adds each of its items.
+        """Add one row's value, ignoring null. A collection contributes each of its items, except to count().
 
         Raises:
-            UnfitValue: the value cannot be added to the earlier ones, or compared with them.
+            UnfitValue: the value cannot be added to, or compared with, the earlier values.
         """
         if self._name == "count":
-            self._count += value is not None
+            if value is not None:
+                self._count += 1
             return
         is_plain_number = type(value) in _PLAIN_NUMBERS
         for item in (value,) if is_plain_number else list_values(value):
@@ -51,9 +56,10 @@ class Aggregate(Collector):
             elif is_plain_number or is_number(item):
                 self._value = add_numbers(self._value, item)
             else:
-                raise UnfitValue(detail=f"{self._name}() of `{to_text(item)[:100]}`, which is not a number")
+                raise UnfitValue(detail=f"cannot compute {self._name}(): `{to_text(item)[:100]}` is not a number")
 
     def _update_extreme(self, value: Any, order: int) -> None:
+        """Update the running minimum (`order` is -1) or maximum (`order` is 1)."""
         extreme = value if self._value is None else self._value
         if type(value) is type(extreme) is int and abs(value) < 1 << 31 and abs(extreme) < 1 << 31:
             # Two INTEGER values need no conversion.
@@ -62,17 +68,18 @@ class Aggregate(Collector):
         make_key = ORDER_KEYS.get(get_type(value))
         if make_key is None or make_key is not ORDER_KEYS[get_type(extreme)]:
             values = f"`{to_text(extreme)[:100]}` and `{to_text(value)[:100]}`"
-            raise UnfitValue(detail=f"{self._name}() of {values}, which have no order")
+            raise UnfitValue(detail=f"cannot compute {self._name}(): {values} are not comparable")
         self._value = value if compare_values(value, extreme) == order else extreme
         if is_number(value):
             self._value = cast_value(self._value, get_wider_type(value, extreme))
         if isinstance(value, Decimal) and isinstance(extreme, Decimal):
-            # As in OrientDB: the result has as many decimal places as any value. Adding a zero such as 0.00 does that.
+            # As in OrientDB, the result has the largest scale of all values. Adding a zero such as 0.00 sets the scale.
             total = apply_arithmetic("+", value, extreme)
-            self._value = apply_arithmetic("+", self._value, apply_arithmetic("-", total, total))
+            scaled_zero = apply_arithmetic("-", total, total)
+            self._value = apply_arithmetic("+", self._value, scaled_zero)
 
     def compute_result(self) -> Any:
-        """Return the result. Without values it is null, except that a count and a sum are 0."""
+        """Return the result. If no values were added, it is 0 for count and sum, and null otherwise."""
         if self._name == "count":
             return Long(self._count)
         if not self._count:
@@ -81,11 +88,13 @@ class Aggregate(Collector):
 
 
 def is_aggregate(expression: Expression) -> bool:
-    """Return whether an expression is the call of an aggregate."""
+    """Return whether an expression is a call to an aggregate function."""
     if not isinstance(expression, FunctionCall):
         return False
     name = to_lower_case(expression.name)
-    return name in AGGREGATE_NAMES or (name in COLLECTORS and len(expression.arguments) <= (2 if name == "map" else 1))
+    # With more arguments than this, a collection function combines its arguments instead of aggregating rows.
+    max_arguments = 2 if name == "map" else 1
+    return name in AGGREGATE_NAMES or (name in COLLECTORS and len(expression.arguments) <= max_arguments)
 
 
 def has_aggregate(expression: Expression) -> bool:
@@ -129,7 +138,9 @@ class AggregateExtractor:
         self.calls: dict[FunctionCall, str] = {}
 
     def extract_aggregates(self, expression: Expression) -> Expression:
-        """Return the expression with each aggregate replaced by a field of its Group.
+        """Replace each aggregate call in an expression with a reference to its result in the `RowGroup`.
+
+        The calls are recorded in `self.calls`, each with the internal field name of its result.
 
         Raises:
             UnfitValue: an aggregate does not have exactly one argument, or it contains another aggregate.
@@ -138,15 +149,16 @@ class AggregateExtractor:
         def replace_aggregate(node: Expression) -> Expression | None:
             if not isinstance(node, FunctionCall) or not is_aggregate(node):
                 return None
-            # The input of `map(key, value)` is the map of this entry.
+            # `map(key, value)` is rewritten to `map(map(key, value))`, which merges one single-entry map per row.
             is_pair = len(node.arguments) == 2 and to_lower_case(node.name) == "map"
             if (len(node.arguments) != 1 and not is_pair) or any(map(has_aggregate, node.arguments)):
                 raise UnfitValue(detail=f"{node.name}() takes one argument, which cannot be an aggregate")
             if isinstance(node.arguments[0], Star) and to_lower_case(node.name) != "count":
                 raise UnfitValue(detail=f"{node.name}(*) is not supported; only count(*) is")
-            # No record has a field of this name.
             call = FunctionCall(node.name, (node,)) if is_pair else node
-            return Field(self.calls.setdefault(call, f"@aggregate {len(self.calls)}"))
+            # This name cannot collide with a record's field.
+            result_name = self.calls.setdefault(call, f"@aggregate {len(self.calls)}")
+            return Field(result_name)
 
         return replace_subexpressions(expression, replace_aggregate)
 
@@ -157,13 +169,13 @@ def group_rows(
     check_memory: Callable[[int, int], None],
     measure_row: Callable[[SqlRow], SqlRow],
 ) -> Iterator[RowGroup]:
-    """Yield the groups in the order of their first rows.
+    """Group the rows in memory, compute their aggregates, and yield the groups in order of first appearance.
 
     Args:
-        rows: each row, with the hashable key of its group and the values for its aggregates.
-        aggregate_columns: the name of each aggregate, and the internal name of its result.
-        check_memory: called with the number of groups and the bytes that they keep, each time these grow.
-        measure_row: returns the current row with a size that includes its key.
+        rows: each row, paired with its hashable group key and one input value per aggregate.
+        aggregate_columns: for each aggregate, its function name and the internal field name of its result.
+        check_memory: called with the group count and the bytes in use whenever either grows, to enforce limits.
+        measure_row: returns the current row with a size that includes its group key.
     """
     groups: dict[Any, tuple[SqlRow, list[Collector]]] = {}
     size_bytes = 0
@@ -173,13 +185,18 @@ def group_rows(
             first_row = measure_row(row)
             size_bytes += first_row.size
             check_memory(len(groups) + 1, size_bytes)
-            group = groups[key] = first_row, [_start_aggregate(name) for name, _ in aggregate_columns]
-        for aggregate, value in zip(group[1], values, strict=True):
-            if (stored_value := aggregate.add(value)) is not None:
+            group = (first_row, [_start_aggregate(name) for name, _ in aggregate_columns])
+            groups[key] = group
+
+        _, aggregates = group
+        for aggregate, value in zip(aggregates, values, strict=True):
+            retained_items = aggregate.add(value)
+            if retained_items is not None:
                 meter = SizeMeter()
-                meter.count_value(stored_value)
-                size_bytes += meter.computed_bytes + len(stored_value) * _COLLECTED_ITEM_BYTES
+                meter.count_value(retained_items)
+                size_bytes += meter.computed_bytes + len(retained_items) * _COLLECTED_ITEM_BYTES
                 check_memory(len(groups), size_bytes)
+
     for row, aggregates in groups.values():
         results = {
             column: aggregate.compute_result()

@@ -1,7 +1,7 @@
-"""The functions on collections: unionAll, intersect, difference, symmetricDifference, list, set, map, first, last.
+"""Collection functions: unionAll, intersect, difference, symmetricDifference, list, set, map, first and last.
 
-In a column, most of them are aggregates if they have one argument. A `Collector` then gets the value of each row.
-With more arguments, the same collector gets each of them.
+Most of them act as aggregates when called with one argument in the SELECT list: a `Collector` then receives one
+value per row. When called with several arguments, the same collector class combines those arguments instead.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ class Collector:
     """Builds one collection from many values."""
 
     def add(self, value: Any) -> Any:
-        """Add a value. Return the items that are kept in memory because of it, if any."""
+        """Add a value. Return the newly retained items, if any, so that the caller can account for their memory."""
         raise NotImplementedError
 
     def compute_result(self) -> Any:
-        """Return the collection. Without values, it is null."""
+        """Return the collection, or null if no values were added."""
         raise NotImplementedError
 
 
@@ -42,7 +42,7 @@ def _list_operand(value: Any) -> list[Any]:
 
 
 def _index_items(items: list[Any]) -> dict[Any, Any]:
-    """Return the first of each group of equal items, by its key."""
+    """Map each item's hashable key to the item. If several items are equal, the first one wins."""
     by_key: dict[Any, Any] = {}
     for item in items:
         by_key.setdefault(to_hashable(item), item)
@@ -131,7 +131,7 @@ class _MapCollector(Collector):
         return self._entries
 
 
-# By the name of the aggregate.
+# The collector for each aggregate, by lowercase function name.
 COLLECTORS: dict[str, type[Collector]] = {
     "list": _ListCollector,
     "unionall": _ListCollector,
@@ -149,17 +149,18 @@ def _collect(collector: Collector, *values: Any) -> Any:
 
 
 def build_list(*values: Any) -> Any:
-    """Return `list(…)`: the values that are not null. A collection gives its items, at any depth."""
+    """Implement `list(…)`: return the non-null values, with nested collections flattened."""
+    # The extra value makes `list(null, null)` an empty list, whereas `list(null)` is null.
     return _collect(_ListCollector(), *values, [] if len(values) > 1 else None)
 
 
 def build_set(*values: Any) -> Any:
-    """Return `set(…)`: the items of `list(…)`, each once."""
+    """Implement `set(…)`: like `list(…)`, but without duplicates."""
     return _collect(_SetCollector(), build_list(*values))
 
 
 def build_union(*values: Any) -> Any:
-    """Return `unionAll(…)`: the items of all values, with duplicates."""
+    """Implement `unionAll(…)`: return the items of all values, keeping duplicates."""
     if len(values) == 1:
         return build_list(*values)
     return [item for value in values if value is not None for item in _list_operand(value)]
@@ -167,11 +168,14 @@ def build_union(*values: Any) -> Any:
 
 def _require_two_values(name: str, values: tuple[Any, ...]) -> None:
     if len(values) == 1:
-        raise UnfitValue(detail=f"{name}() of one argument is an aggregate, so it must be in a column")
+        raise UnfitValue(detail=f"{name}() with one argument is an aggregate, and is only allowed in the SELECT list")
 
 
 def build_intersection(*values: Any) -> Any:
-    """Return `intersect(…)`: the items that all values have. As in OrientDB, it is a list unless the first is null."""
+    """Implement `intersect(…)`: return the items common to all values.
+
+    As in OrientDB, the result is a list, except that it is an empty set if the first value is null.
+    """
     _require_two_values("intersect", values)
     if values[0] is None:
         return EmbeddedSet()
@@ -179,7 +183,7 @@ def build_intersection(*values: Any) -> Any:
 
 
 def build_difference(first: Any, *others: Any) -> Any:
-    """Return `difference(…)`: the items of the first value that no other value has."""
+    """Implement `difference(…)`: return the items of the first value that occur in no other value."""
     if first is None:
         return None
     removed_keys = {to_hashable(item) for other in others for item in _list_operand(other)}
@@ -187,30 +191,30 @@ def build_difference(first: Any, *others: Any) -> Any:
 
 
 def build_symmetric_difference(*values: Any) -> Any:
-    """Return `symmetricDifference(…)`: the items that occur exactly once in all values together."""
+    """Implement `symmetricDifference(…)`: return the items that occur exactly once across all values."""
     _require_two_values("symmetricDifference", values)
     return None if values[0] is None else _collect(_UniqueItemsCollector(), *map(_list_operand, values))
 
 
 def build_map(*arguments: Any) -> Any:
-    """Return `map(key, value, …)`, without the entries whose value is null, or the copy of one map.
+    """Implement `map(key, value, …)`, omitting entries whose value is null. A single map is returned unchanged.
 
     Raises:
-        UnfitValue: the arguments are no pairs, or a key is not a text.
+        UnfitValue: the arguments are not key-value pairs, or a key is not a string.
     """
     if len(arguments) == 1 and get_type(arguments[0]) in (ValueType.MAP, ValueType.NULL):
         return arguments[0]
     if len(arguments) % 2:
-        raise UnfitValue(detail="map() takes one map, or pairs of a key and a value")
+        raise UnfitValue(detail="map() takes either one map, or alternating keys and values")
     pairs = [(key, value) for key, value in zip(arguments[::2], arguments[1::2], strict=True) if value is not None]
     for key, _ in pairs:
         if not is_string(key):
-            raise UnfitValue(detail=f"the key `{to_text(key)[:100]}` of map() is not a text: add .asString()")
+            raise UnfitValue(detail=f"map() key `{to_text(key)[:100]}` is not a string; convert it with .asString()")
     return dict(pairs) if pairs or len(arguments) > 2 else None
 
 
 def get_end_item(position: int, value: Any) -> Any:
-    """Return the first item of a collection for position 0, or the last for -1. A single value is its own item."""
+    """Implement `first()` (position 0) and `last()` (position -1). A single value is returned unchanged."""
     if not is_multi_value(value):
         return value
     return list_values(value)[position] if value else None

@@ -1,8 +1,8 @@
-"""The types of values, and the one table that converts a value of each type to each other type.
+"""SQL value types, and the table of conversions between them.
 
-Comparisons, methods such as `.asLong()` and the properties of records all use this table. It follows OType.convert of
-OrientDB 3.2. docs/sql.md prints it, and lists where it differs: a number never wraps around, and a text with a time
-never loses a part of it.
+Comparisons, methods such as `.asLong()`, and writes to typed properties all use this one table. It follows
+OType.convert in OrientDB 3.2. docs/sql.md shows the table and lists the differences: numbers never wrap around, and
+no part of a timestamp string is silently dropped.
 """
 
 from __future__ import annotations
@@ -93,11 +93,11 @@ _TIME_TEXT = re.compile(
 
 
 class InvalidTimeText(ValueError):
-    """A text begins with a date, but is not a valid time. OrientDB would guess one."""
+    """A string starts with a date, but is not a valid timestamp. OrientDB would guess a value."""
 
 
 class RoundedDouble(float):
-    """A DOUBLE from a text with more digits than it can hold. As a DECIMAL, it has all digits of `text`."""
+    """A DOUBLE parsed from more digits than it can hold. It keeps the original `text` for conversion to DECIMAL."""
 
     __slots__ = ("text",)
     text: str
@@ -107,7 +107,7 @@ class RoundedDouble(float):
 
 
 def parse_double(text: str) -> float:
-    """Return the DOUBLE that a number spells. It is a RoundedDouble if it lacks some of the digits."""
+    """Parse a number as a DOUBLE. The result is a RoundedDouble if digits were lost."""
     double = float(text)
     if not double or not math.isfinite(double) or Decimal(repr(double)) == Decimal(text):
         return double
@@ -137,7 +137,7 @@ def is_collection(value: object) -> bool:
 
 
 def list_items(value: Any) -> list[Any]:
-    """Return the items of a collection. The items of a set are sorted, so that their order is always the same."""
+    """Return the items of a collection. Sets are sorted, so that their order is deterministic."""
     return sorted(value, key=_make_item_key) if isinstance(value, set | frozenset) else list(value)
 
 
@@ -149,38 +149,35 @@ def _make_item_key(item: Any) -> tuple[str, Any]:
 
 
 def make_number_key(number: Any) -> tuple[bool, Any]:
-    """Return the key that orders numbers. As in Java, NaN equals itself, and is greater than all other numbers."""
+    """Return the sort key of a number. As in Java, NaN equals itself and is greater than all other numbers."""
     is_nan = number.is_nan() if isinstance(number, Decimal) else isinstance(number, float) and math.isnan(number)
     return (True, 0) if is_nan else (False, number)
 
 
 def unwrap_column(value: Any) -> Any:
-    """Return the only field of a document, such as a row of a subquery with one column. Return other values as is."""
+    """Unwrap a single-field document, such as a row of a one-column subquery. Return other values unchanged."""
     return next(iter(value.values())) if isinstance(value, Document) and len(value) == 1 else value
 
 
 def convert(value: Any, target: ValueType, zone: tzinfo = UTC) -> Any:
-    """Convert a value to a type. Null stays null.
+    """Convert a value to the `target` type, using the CONVERSIONS table. Null stays null.
 
-    Args:
-        value: any value of a record or an expression.
-        target: the type of the result.
-        zone: the time zone of days, and of texts that name none.
+    `zone` is the time zone of DATE values, and of timestamp strings without a UTC offset.
 
     Raises:
-        ValueError: the table has no entry for the two types, or the value does not fit the target.
+        ValueError: there is no conversion between the two types, or the value does not fit the target type.
     """
     source = get_type(value)
-    # A large integer may need another class, although its type is right.
+    # Integers are converted even if the SQL type matches, because the Python class may not: a large int becomes a Long.
     if value is None or (source is target and (isinstance(value, bool) or not isinstance(value, int))):
         return value
     conversion = CONVERSIONS.get((source, target))
     if conversion is None:
-        raise ValueError(f"{source} has no conversion to {target}")
+        raise ValueError(f"cannot convert {source} to {target}")
     try:
         return conversion(value, target, zone)
     except ArithmeticError as error:
-        raise ValueError(f"the value does not fit {target}") from error
+        raise ValueError(f"the value is out of range for {target}") from error
 
 
 # --- numbers
@@ -194,19 +191,25 @@ _INTEGER_CLASSES: dict[ValueType, tuple[type[int], int]] = {
 
 
 def _convert_number(number: Any, target: ValueType, _: tzinfo) -> Any:
+    """Convert between numeric types. Raises OverflowError if the number is out of range for the target type."""
     if target in _INTEGER_CLASSES:
         integer_class, bits = _INTEGER_CLASSES[target]
-        if not -(1 << bits - 1) - 1 < number < 1 << bits - 1:
+        bound = 1 << (bits - 1)
+        # The bounds are exclusive because fractions are truncated: -128.9 is still a valid BYTE.
+        if not -bound - 1 < number < bound:
             raise OverflowError
         return integer_class(number)
+
     if target is ValueType.DECIMAL:
         if isinstance(number, RoundedDouble):
             return Decimal(number.text)
         if isinstance(number, float) and not math.isfinite(number):
             raise OverflowError
-        # By its printed digits: the FLOAT 0.1 is the DECIMAL 0.1, and not 0.100000001490116…
+        # Use the printed digits, so that the FLOAT 0.1 becomes the DECIMAL 0.1, not 0.100000001490116…
         decimal = Decimal(to_text(number) if isinstance(number, float) else number)
+        # Java's BigDecimal has no negative zero.
         return decimal or decimal.copy_abs()
+
     double = float(number.format_shortest() if isinstance(number, Float) and math.isfinite(number) else number)
     result = Float(double) if target is ValueType.FLOAT else double
     if math.isinf(result) and not (isinstance(number, float) and math.isinf(number)):
@@ -219,15 +222,19 @@ def _parse_number(text: str, target: ValueType, zone: tzinfo) -> Any:
         number: Any = int(text) if _INTEGER_TEXT.fullmatch(text) else None
     elif target is ValueType.DECIMAL:
         number = Decimal(text) if _DECIMAL_TEXT.fullmatch(text) else None
+    elif match := _FLOAT_TEXT.fullmatch(text.strip(JAVA_WHITESPACE)):
+        digits = match[1]
+        nan_or_infinity = match[2]
+        number = Decimal(digits) if digits else float(nan_or_infinity)
     else:
-        match = _FLOAT_TEXT.fullmatch(text.strip(JAVA_WHITESPACE))
-        number = match and (Decimal(match[1]) if match[1] else float(match[2]))
+        number = None
     if number is None:
-        raise ValueError("the text is not a number")
+        raise ValueError("the string is not a number")
     return _convert_number(number, target, zone)
 
 
 def _parse_boolean(text: str, *_: object) -> bool:
+    # `index` raises ValueError for any other string.
     return bool(("false", "true").index(to_lower_case(text)))
 
 
@@ -235,7 +242,7 @@ def _parse_boolean(text: str, *_: object) -> bool:
 
 
 def to_milliseconds(time: date | Instant, zone: tzinfo = UTC) -> int:
-    """Return the milliseconds since 1970 of a DATETIME, or of the midnight of a DATE."""
+    """Return a time as milliseconds since the Unix epoch. A DATE is treated as midnight in `zone`."""
     if isinstance(time, Instant):
         return int(time)
     if not isinstance(time, datetime):
@@ -258,14 +265,16 @@ def _convert_time(time: date | Instant, target: ValueType, zone: tzinfo) -> Any:
 
 
 def _parse_time(text: str, target: ValueType, zone: tzinfo) -> Any:
+    """Parse epoch milliseconds, or a date with an optional time of day and UTC offset."""
     if text.isascii() and text.isdigit():
         return _convert_milliseconds(_parse_number(text, ValueType.LONG, zone), target, zone)
     day = _DATE_TEXT.match(text)
     if day is None:
-        raise ValueError("the text is not a time")
+        raise ValueError("the string is not a timestamp")
     time_of_day = _TIME_TEXT.fullmatch(text, day.end())
     if time_of_day is None:
         raise InvalidTimeText(text)
+
     *clock, fraction, offset = time_of_day.groups("")
     year, month, day_of_month, hour, minute, second = (int(part or 0) for part in (*day.groups(), *clock))
     try:
@@ -273,7 +282,8 @@ def _parse_time(text: str, target: ValueType, zone: tzinfo) -> Any:
         time = attach_time_zone(datetime(year, month, day_of_month, hour, minute, second, tzinfo=UTC), text_zone)
     except ValueError:
         raise InvalidTimeText(text) from None
-    return _convert_milliseconds(to_milliseconds(time) + int(fraction.ljust(3, "0")[:3]), target, zone)
+    milliseconds = int(fraction.ljust(3, "0")[:3])
+    return _convert_milliseconds(to_milliseconds(time) + milliseconds, target, zone)
 
 
 def _format_java_time(time: date) -> str:
@@ -282,16 +292,16 @@ def _format_java_time(time: date) -> str:
     return f"{WEEKDAY_NAMES[time.weekday()][:3]} {MONTH_NAMES[time.month - 1][:3]} {time.day:02} {clock} {time.year}"
 
 
-# --- texts
+# --- strings
 
 
 def to_text(value: Any) -> str:
-    """Return a value as text for people: as in Java, but a time is written like `2020-01-02 05:00:00`."""
+    """Format a value for display. This matches Java, except that times look like `2020-01-02 05:00:00`."""
     return _format_value(value, lambda time: f"{time.year:04}-{time:%m-%d %H:%M:%S}")
 
 
 def to_java_text(value: Any) -> str:
-    """Return the text that SQL computes with. It is that of Java's toString."""
+    """Format a value like Java's toString. SQL expressions use this form when they convert to STRING."""
     return _format_value(value, _format_java_time)
 
 
@@ -316,12 +326,13 @@ def _format_value(value: Any, format_time: Callable[[date], str]) -> str:
 
 
 def _format_java_float(value: float) -> str:
-    """Return a float in the format of Double.toString: with an exponent below 10^-3 and from 10^7."""
+    """Format a float like Java's Double.toString, which uses an exponent outside the range [10^-3, 10^7)."""
     if value == 0 or not math.isfinite(value):
         return {"inf": "Infinity", "-inf": "-Infinity", "nan": "NaN"}.get(str(float(value)), str(float(value)))
     shortest = value.format_shortest() if isinstance(value, Float) else repr(value)
     sign, digits, exponent = Decimal(shortest).normalize().as_tuple()
     text = "".join(map(str, digits))
+    # The position of the decimal point within the significant digits.
     point = len(text) + int(exponent)
     prefix = "-" if sign else ""
     if -3 < point <= 7:
@@ -348,16 +359,18 @@ def _parse_link(text: str, *_: object) -> RID:
     try:
         return RID("#" + text.strip().removeprefix("#"))
     except QuiesceError:
-        raise ValueError("the text is not a record id") from None
+        raise ValueError("the string is not a record id") from None
 
 
 def _convert_only_item(collection: Any, target: ValueType, zone: tzinfo) -> Any:
-    """Convert the only item of a collection, or the only field of a document: the result of a subquery."""
+    """Convert a one-item collection or a one-field document, such as a subquery result, to a scalar."""
     items = list(collection.values() if isinstance(collection, Document) else collection)
-    if target is ValueType.STRING and not (
-        len(items) == 1 and (isinstance(collection, Document) or isinstance(items[0], Document) or is_string(items[0]))
-    ):
-        return to_java_text(collection)
+    if target is ValueType.STRING:
+        should_unwrap = len(items) == 1 and (
+            isinstance(collection, Document) or isinstance(items[0], Document) or is_string(items[0])
+        )
+        if not should_unwrap:
+            return to_java_text(collection)
     if len(items) != 1:
         raise ValueError(f"it has {len(items)} items")
     return convert(items[0], target, zone)
@@ -374,9 +387,9 @@ def _convert_to_collection(value: Any, target: ValueType, _: tzinfo) -> Any:
 
 
 def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
-    """Return a hashable value. Two values have equal results if they are equal without a conversion.
+    """Return a hashable key for a value. Two values have equal keys if they are equal without type conversion.
 
-    Numbers of all types are one kind of value here. So are days and times: a day is its midnight in `zone`.
+    All numeric types are treated as one type. So are DATE and DATETIME, with a DATE treated as midnight in `zone`.
     """
     if type(value) is int:
         return ("number", value)
@@ -404,7 +417,7 @@ def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
 
 _Conversion: TypeAlias = Callable[[Any, ValueType, tzinfo], Any]
 _ALL_TYPES = tuple(value_type for value_type in ValueType if value_type is not ValueType.NULL)
-# Sources, targets, and the conversion from each source to each target. A later line replaces an earlier one.
+# Each rule is (source types, target types, conversion function). Later rules override earlier ones.
 _RULES: tuple[tuple[tuple[ValueType, ...], tuple[ValueType, ...], _Conversion], ...] = (
     (_ALL_TYPES, (ValueType.STRING,), lambda value, *_: to_java_text(value)),
     (_ALL_TYPES, COLLECTION_TYPES, _convert_to_collection),

@@ -1,4 +1,8 @@
-"""Evaluates expressions. The syntax tree is compiled to functions once; the functions then run for each row."""
+"""Evaluates SQL expressions.
+
+An expression's syntax tree is compiled once into nested closures, called evaluators, which then run for each row.
+An evaluator that follows a link may raise LinkCacheMiss, so it must be run through the context's `LinkCache`.
+"""
 
 from __future__ import annotations
 
@@ -40,31 +44,31 @@ from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 
 Evaluator: TypeAlias = Callable[[SqlRow], Any]
-# The smallest INTEGER and LONG. Without the sign, they need a wider type.
+# The smallest INTEGER and LONG, by magnitude. They are special because the magnitude alone needs a wider type.
 _SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
 
 
 def read_clock_ms() -> int:
-    """Return the time in milliseconds since 1970. A statement reads it once, for all of its parts."""
+    """Return milliseconds since the Unix epoch. A statement reads the clock once, so that all of its parts agree."""
     return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class EvaluationContext:
-    """The inputs of expressions besides the row: linked records, the schema, and the rows of subqueries."""
+    """Everything that expressions need besides the current row, such as linked records and subquery results."""
 
     links: LinkCache
     meter: SizeMeter
     schema: Schema
     subqueries: Mapping[syntax.Select, list[SqlRow]] = field(default_factory=dict)
     regexes: RegexMatcher = field(default_factory=RegexMatcher)
-    # The time of the statement, in milliseconds since 1970.
+    # When the statement started, in milliseconds since the Unix epoch.
     now_ms: int = field(default_factory=read_clock_ms)
-    # The variables that each row has, with their definitions.
+    # The variables that are available on each row, with the expressions that define them.
     variables: Mapping[str, syntax.Expression] = field(default_factory=dict)
 
     def add_variables(self, lets: Iterable[syntax.QueryVariable] = ()) -> EvaluationContext:
-        """Return a context whose rows have `$current`, and the variables of a LET."""
+        """Return a context that defines `$current` and the given LET variables."""
         variables: dict[str, syntax.Expression] = {syntax.CURRENT: syntax.Field("@this")}
         for let in lets:
             variables[let.name] = _get_definition(let.expression, variables)
@@ -80,7 +84,9 @@ def _get_definition(expression: syntax.Expression, variables: Mapping[str, synta
 
 
 def compile_expression(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
-    """Return a function that evaluates an expression for a row.
+    """Compile an expression into a function that evaluates it for one row.
+
+    Values that the function creates are counted by `context.meter`, which limits the memory that a row may use.
 
     Raises:
         StatementNotSupported: the expression uses an unknown function, method or variable. The error names it.
@@ -102,7 +108,7 @@ def compile_expression(expression: syntax.Expression, context: EvaluationContext
         ):
             return _compile_field(name, context)
         case syntax.MemberAccess(syntax.Field("@this"), name):
-            # Not through its id: a statement may have changed the record.
+            # Read the row itself rather than following its id, because the statement may have changed the record.
             return lambda row: row.get(name)
         case syntax.MemberAccess(base, name):
             evaluate_operand = compile_expression(base, context)
@@ -144,7 +150,9 @@ def compile_condition(condition: syntax.Expression | None, context: EvaluationCo
         value = evaluate(row)
         # Otherwise `NOT name` would match every row.
         if not isinstance(value, bool | None):
-            raise UnfitValue(detail=f"a condition must be true or false, not `{to_text(value)[:100]}`: compare it")
+            raise UnfitValue(
+                detail=f"a condition must be true or false, not `{to_text(value)[:100]}`; use a comparison instead"
+            )
         return value is True
 
     return test_value
@@ -154,12 +162,12 @@ def compile_condition(condition: syntax.Expression | None, context: EvaluationCo
 
 
 def rows_to_value(rows: Iterable[SqlRow]) -> list[Any]:
-    """Return the rows of a query as a value: the id of each record, and a document for each row of columns."""
+    """Convert query results to a list value. Records become record ids, and projected rows become documents."""
     return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
 
 
 def compile_single_value(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
-    """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
+    """Compile a scalar operand. A one-row subquery yields its record or only column, and an empty one yields null."""
     if isinstance(expression, syntax.Subquery):
         value = _to_single_value(rows_to_value(context.subqueries[expression.select]))
         return lambda _: value
@@ -170,7 +178,7 @@ def compile_single_value(expression: syntax.Expression, context: EvaluationConte
 
 
 def compile_sort_value(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
-    """Compile a key of ORDER BY. The function raises UnfitValue if the key is a subquery with several rows."""
+    """Compile an ORDER BY key. The evaluator raises UnfitValue if the key is a subquery that returns several rows."""
     evaluate = compile_single_value(expression, context)
     if not isinstance(_get_definition(expression, context.variables), syntax.Subquery):
         return evaluate
@@ -178,7 +186,9 @@ def compile_sort_value(expression: syntax.Expression, context: EvaluationContext
 
     def evaluate_only_row(row: SqlRow) -> Any:
         if (count := len(evaluate_rows(row) or ())) > 1:
-            raise UnfitValue(detail=f"a subquery in ORDER BY has {count:,} rows: use LIMIT 1, or min() or max()")
+            raise UnfitValue(
+                detail=f"a subquery in ORDER BY returned {count:,} rows instead of one; use LIMIT 1, min() or max()"
+            )
         return evaluate(row)
 
     return evaluate_only_row
@@ -199,8 +209,8 @@ def _compile_map(entries: tuple[tuple[str, syntax.Expression], ...], context: Ev
 def _compile_field(name: str, context: EvaluationContext) -> Evaluator:
     if name[:1] == "$" and name not in context.variables:
         raise StatementNotSupported(
-            what=f"The variable {name} in this place",
-            instead=": define it with LET first. A subquery reads the row of its query as $parent.$current",
+            what=f"The variable {name} in this context",
+            instead=": define it with LET first. In a subquery, use $parent.$current for the row of the outer query",
         )
     if name in ("@this", syntax.CURRENT):
         return lambda row: row.get("@this") or Document(row.items())
@@ -223,6 +233,7 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
 
 
 def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context: EvaluationContext) -> Evaluator:
+    """Compile `base[key]`. A condition filters the items, a string selects a member, and a number selects an item."""
     evaluate_base = compile_expression(base, context)
     if isinstance(key, syntax.CONDITIONS):
         predicate = _compile_item_condition(key, context)
@@ -231,13 +242,11 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
             value = evaluate_base(row)
             if value is None:
                 return None
-            return [
-                item
-                for item in context.links.prefetch(list_items(value) if is_collection(value) else [value])
-                if item_matches(item, predicate, context)
-            ]
+            items = list_items(value) if is_collection(value) else [value]
+            return [item for item in context.links.prefetch(items) if item_matches(item, predicate, context)]
 
         return filter_items
+
     evaluate_key = compile_single_value(key, context)
 
     def get_item(row: SqlRow) -> Any:
@@ -245,12 +254,12 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
         subscript = evaluate_key(row)
         if is_string(subscript):
             member = get_member(value, subscript, context)
-            # As in OrientDB: a collection of one item gives its member, and not a list.
+            # As in OrientDB, a one-item collection yields that item's member rather than a list.
             return member[0] if is_collection(value) and len(member) == 1 else member
         if subscript is None or value is None:
             return None
         if not is_number(subscript) or get_type(value) in (ValueType.MAP, ValueType.BINARY):
-            raise UnfitValue(detail=f"a {get_type(value)} has no item `{to_text(subscript)[:100]}`")
+            raise UnfitValue(detail=f"cannot use `{to_text(subscript)[:100]}` as a subscript of type {get_type(value)}")
         items = list_items(value) if is_collection(value) else []
         return items[int(subscript)] if -1 < subscript < len(items) else None
 
@@ -258,7 +267,7 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
 
 
 def _compile_item_condition(condition: syntax.Expression, context: EvaluationContext) -> Callable[[SqlRow], bool]:
-    # The items of a collection do not have the variables of the row.
+    # The row's variables are not visible in a condition on collection items.
     return compile_condition(condition, replace(context, variables={}))
 
 
@@ -273,7 +282,11 @@ def item_matches(item: Any, predicate: Callable[[SqlRow], bool], context: Evalua
 def _compile_call(
     name: str, base: list[Evaluator], arguments: tuple[syntax.Expression, ...], context: EvaluationContext
 ) -> Evaluator:
-    """Compile a function, or a method if there is a base: the value before the point."""
+    """Compile a call to a graph function, or to a built-in function or method.
+
+    For a method call, `base` contains one evaluator, for the value before the dot. For a function call it is empty,
+    and a graph function then starts from the current record.
+    """
     evaluators = [compile_expression(argument, context) for argument in arguments]
     graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
     if graph_function is not None:
@@ -286,6 +299,7 @@ def _compile_call(
             return graph_function(value, labels, context.links, context.schema) if has_records else None
 
         return follow_edges
+
     function = get_builtin_function(name, len(arguments), is_method=bool(base))
     call = function.call
     count_value = context.meter.count_value
@@ -297,7 +311,7 @@ def _compile_call(
 
 
 def get_current_record(row: SqlRow) -> Any:
-    """Return the record of a row, or its id. A row of `SELECT *, …` and a group of rows have one, too."""
+    """Return the record behind a row, or its id. This also works for groups and for the rows of `SELECT *, …`."""
     return row if isinstance(row, RecordRow) else row.get("@rid")
 
 
@@ -305,6 +319,7 @@ def get_current_record(row: SqlRow) -> Any:
 
 
 def _compile_predicate(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
+    """Compile a logical operator, comparison or other condition into a function that returns a boolean for a row."""
     match expression:
         case syntax.And(operands):
             return _compile_junction(operands, context, decisive_result=False)
@@ -332,7 +347,10 @@ def _compile_predicate(expression: syntax.Expression, context: EvaluationContext
 def _compile_junction(
     operands: Sequence[syntax.Expression], context: EvaluationContext, *, decisive_result: bool
 ) -> Evaluator:
-    """Compile AND or OR. A loop is several times as fast as `all` or `any` with a generator for each row."""
+    """Compile AND or OR. Evaluation stops at the first operand equal to `decisive_result`: False for AND, True for OR.
+
+    The explicit loop is several times faster than calling `all` or `any` with a new generator for each row.
+    """
     predicates = [compile_condition(operand, context) for operand in operands]
 
     def test_operands(row: SqlRow) -> bool:
@@ -360,15 +378,22 @@ def any_item_matches(value: Any, predicate: Callable[[SqlRow], bool], context: E
 
 
 def _compile_comparison(expression: syntax.Comparison, context: EvaluationContext) -> Evaluator:
+    """Compile a binary comparison, such as `=`, LIKE, IN or MATCHES, into a test on a row.
+
+    Scalar comparisons ignore case if the row's class declares the property as case-insensitive. There are fast paths
+    for IN with a constant list, and for comparing a field with a constant.
+    """
     operator = expression.operator
     compile_operand = compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
     left = compile_operand(expression.left, context)
     right = compile_operand(expression.right, context)
+
     if operator is syntax.Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
     if operator in (syntax.Comparator.IN, syntax.Comparator.NOT_IN) and _is_constant_list(expression.right):
         is_member = compile_membership_test(right(ComputedRow({})))
         return lambda row: is_member(left(row)) is (operator is syntax.Comparator.IN)
+
     test = context.regexes.matches if operator is syntax.Comparator.MATCHES else COMPARISONS[operator]
     if operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
@@ -386,7 +411,7 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
         case syntax.Field(name), syntax.Literal() if name.isidentifier():
             constant = right(ComputedRow({}))
 
-            # The most common condition of a scan. Reading its operands directly saves two calls for each record.
+            # This is the most common filter in a scan. Reading the operands directly saves two calls per record.
             def compare_field_with_constant(row: SqlRow) -> bool:
                 value = row.get(name)
                 if type(value) is type(constant) is int or not ignores_case(row.class_name):
@@ -409,12 +434,12 @@ def _compile_between(operands: Sequence[syntax.Expression], context: EvaluationC
 
 
 def _compile_collation(operands: Sequence[syntax.Expression], schema: Schema) -> Callable[[str | None], bool]:
-    """Return a function that says whether a comparison of these operands ignores case in the records of a class."""
+    """Return a function that takes a class name, and returns whether comparing these operands ignores case."""
     field_names = [operand.name for operand in operands if isinstance(operand, syntax.Field)]
 
     @cache
     def ignores_case(class_name: str | None) -> bool:
-        # As in OrientDB: the first operand that is a property decides.
+        # As in OrientDB, the first operand that is a declared property determines the collation.
         declared = [name for name in field_names if class_name and schema.find_property(class_name, name)]
         return bool(declared) and schema.ignores_case(class_name, declared[0])
 

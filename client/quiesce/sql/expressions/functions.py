@@ -1,4 +1,4 @@
-"""Functions and methods on the values of one row. Graph functions are in graph.py, aggregates in aggregates.py."""
+"""Built-in scalar functions and methods. Graph functions are in graph.py, and aggregates in aggregates.py."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class BuiltinFunction:
 
     call: Callable[..., Any]
     arity: range
-    # The first argument of `call` is the time of the statement, in the time zone of the database.
+    # If set, `call` takes the statement's start time, in the database's time zone, as an extra first argument.
     takes_now: bool = False
 
 
 def _get_size(value: Any) -> int:
-    # As in OrientDB: the size of a link is 1, and that of a text or any other single value is 0.
+    # As in OrientDB, a link has size 1, and a string or any other single value has size 0.
     if is_multi_value(value) or isinstance(value, bytes):
         return len(value)
     return int(get_type(value) is ValueType.LINK)
@@ -66,7 +66,10 @@ def _make_cast_method(target: ValueType) -> BuiltinFunction:
 
 
 def _make_text_method(function: Callable[..., Any], *parameter_types: ValueType, optional: int = 0) -> BuiltinFunction:
-    """Return a method on the text of a value. Its result is null if the value or an argument is null."""
+    """Build a method that converts its value to a string first. It returns null if the value or an argument is null.
+
+    The last `optional` parameters may be omitted.
+    """
 
     def call(value: Any, *arguments: Any) -> Any:
         if value is None or any(argument is None for argument in arguments):
@@ -94,14 +97,14 @@ def _append_texts(value: Any, *suffixes: Any) -> Any:
 
 
 def _cast_to_boolean(value: Any) -> Any:
-    # As in OrientDB: each other text is false, and other values stay as they are.
+    # As in OrientDB, any string except "true" is false. Values other than strings and numbers are left unchanged.
     if is_string(value):
         return to_lower_case(value.strip(JAVA_WHITESPACE)) == "true"
     return cast_value(value, ValueType.BOOLEAN) if is_number(value) else value
 
 
 def _cast_to_datetime(now: datetime, value: Any) -> Any:
-    # As in OrientDB: a value that is not a time gives null.
+    # As in OrientDB, a value that is not a time becomes null.
     if is_collection(value) or isinstance(value, Mapping) or (is_string(value) and value.isdigit()):
         return None
     try:
@@ -109,7 +112,7 @@ def _cast_to_datetime(now: datetime, value: Any) -> Any:
     except InvalidTimeText:
         return cast_value(value, ValueType.DATETIME)
     except ValueError:
-        # A number that is too large for a time is refused.
+        # An out-of-range number is an error, which `cast_value` raises.
         return cast_value(value, ValueType.DATETIME) if is_number(value) else None
 
 
@@ -134,9 +137,9 @@ def _list_map_values(value: Any) -> Any:
 
 
 def _refuse_link(value: Any, method: str) -> None:
-    # OrientDB returns the fields of the linked record, or null. That depends on whether it has loaded the record.
+    # OrientDB returns either the linked record's fields or null, depending on whether it has already loaded the record.
     if get_type(value) is ValueType.LINK:
-        raise StatementNotSupported(what=f".{method}() of a link", instead=": select the record")
+        raise StatementNotSupported(what=f"Calling .{method}() on a link", instead=": select the linked record instead")
 
 
 _INTEGER = ValueType.INTEGER
@@ -181,25 +184,36 @@ def _coalesce(*values: Any) -> Any:
     return next((value for value in values if value is not None), None)
 
 
+def _replace_null(value: Any, if_null: Any, *otherwise: Any) -> Any:
+    """Implement `ifnull(value, if_null[, otherwise])`."""
+    if value is None:
+        return if_null
+    return otherwise[0] if otherwise else value
+
+
 def _choose_value(condition: Any, if_true: Any, if_false: Any = None) -> Any:
+    """Implement `if(condition, if_true[, if_false])`."""
     if is_string(condition):
         condition = to_lower_case(condition) == "true"
     elif is_number(condition):
         condition = condition >= 1
-    return (if_true if condition else if_false) if isinstance(condition, bool) else None
+    if not isinstance(condition, bool):
+        return None
+    return if_true if condition else if_false
 
 
 def _compute_absolute_value(value: Any) -> Any:
     if value is None:
         return None
     if not is_number(value):
-        raise UnfitValue(detail=f"abs() of `{to_text(value)[:100]}`, which is not a number")
+        raise UnfitValue(detail=f"cannot compute abs(): `{to_text(value)[:100]}` is not a number")
     if get_type(value) is ValueType.DECIMAL:
         return convert(value, ValueType.DECIMAL).copy_abs()
     return Float(abs(value)) if isinstance(value, Float) else cast_value(abs(value), get_type(value))
 
 
 def _format_now(now: datetime, *pattern_and_zone: Any) -> Any:
+    """Implement `sysdate([pattern[, zone]])`."""
     if not pattern_and_zone:
         return now
     pattern, *zone_names = map(to_text, pattern_and_zone)
@@ -207,6 +221,7 @@ def _format_now(now: datetime, *pattern_and_zone: Any) -> Any:
 
 
 def _build_time(now: datetime, *arguments: Any) -> Any:
+    """Implement `date([value[, pattern[, zone]]])`."""
     if not arguments:
         return now
     zone = now.tzinfo or UTC
@@ -217,7 +232,7 @@ def _build_time(now: datetime, *arguments: Any) -> Any:
     try:
         return localize_times(convert(value, ValueType.DATETIME, zone), zone)
     except ValueError:
-        raise UnfitValue(detail=f"date() of `{to_text(value)[:100]}`, which is not a time") from None
+        raise UnfitValue(detail=f"date() cannot convert `{to_text(value)[:100]}` to a timestamp") from None
 
 
 FUNCTIONS: dict[str, BuiltinFunction] = {
@@ -225,9 +240,7 @@ FUNCTIONS: dict[str, BuiltinFunction] = {
     "date": BuiltinFunction(_build_time, range(4), takes_now=True),
     "uuid": BuiltinFunction(lambda: str(uuid.uuid4()), range(1)),
     "coalesce": BuiltinFunction(_coalesce, range(1, 100)),
-    "ifnull": BuiltinFunction(
-        lambda value, if_null, *otherwise: if_null if value is None else (*otherwise, value)[0], range(2, 4)
-    ),
+    "ifnull": BuiltinFunction(_replace_null, range(2, 4)),
     "if": BuiltinFunction(_choose_value, range(2, 4)),
     "abs": BuiltinFunction(_compute_absolute_value, range(1, 2)),
     "format": BuiltinFunction(format_values, range(1, 100)),
@@ -244,15 +257,16 @@ FUNCTIONS: dict[str, BuiltinFunction] = {
 
 
 def get_builtin_function(name: str, argument_count: int, *, is_method: bool) -> BuiltinFunction:
-    """Return the function or method for a call.
+    """Look up a function or method by name, and check the number of arguments.
 
     Raises:
-        StatementNotSupported: there is none of this name.
-        UnfitValue: it does not take so many arguments.
+        StatementNotSupported: the name is unknown.
+        UnfitValue: the number of arguments is wrong.
     """
     function = (METHODS if is_method else FUNCTIONS).get(to_lower_case(name))
     if function is None:
         raise StatementNotSupported(what=f"The method .{name}()" if is_method else f"The function {name}()", instead="")
     if argument_count not in function.arity:
-        raise UnfitValue(detail=f"{'.' if is_method else ''}{name}() does not take {argument_count} arguments")
+        display_name = f".{name}()" if is_method else f"{name}()"
+        raise UnfitValue(detail=f"{display_name} does not take {argument_count} arguments")
     return function

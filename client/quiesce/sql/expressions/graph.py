@@ -1,4 +1,4 @@
-"""The graph: functions that follow edges, such as out() and inE().
+"""Graph functions, such as out() and inE(), which follow edges.
 
 A vertex lists its outgoing edges in `out_<class of the edge>`, and its incoming edges in `in_<class of the edge>`. An
 edge is a record with the links `out` and `in`. A lightweight edge has no record: the bag links directly to the other
@@ -21,9 +21,9 @@ GraphFunction = Callable[[Any, Sequence[str], LinkCache, Schema], Any]
 
 
 def find_edge_fields(document: Document, direction: str, labels: Sequence[str], schema: Schema) -> list[str]:
-    """Return the fields of a record that hold its edges in one direction. Only vertices have such fields.
+    """Return the names of the fields that hold a vertex's edges in one direction. Other records have none.
 
-    Without labels, edges of all classes count.
+    `labels` restricts the result to these edge classes and their subclasses. If it is empty, all classes match.
     """
     names = _select_edge_names(document, direction, labels, schema)
     return [name for name in names if can_hold_edges(document[name])]
@@ -32,9 +32,9 @@ def find_edge_fields(document: Document, direction: str, labels: Sequence[str], 
 def iterate_edge_links(
     vertex: RecordRow, direction: str, labels: Sequence[str], schema: Schema, *, streaming: bool = False
 ) -> Iterator[RID]:
-    """Yield the links in the fields that `find_edge_fields` names.
+    """Yield the links in a vertex's edge fields, which are selected as in `find_edge_fields`.
 
-    With `streaming`, they are decoded only as far as they are read. Otherwise the row keeps them for its next use.
+    With `streaming`, links are decoded on demand. Otherwise the whole field is decoded, and cached in the row.
     """
     for name in _select_edge_names(vertex, direction, labels, schema):
         if streaming and (links := vertex.stream_links(name)) is not None:
@@ -55,6 +55,7 @@ def _select_edge_names(
     edge_classes = {to_lower_case(label) for label in labels}.union(
         *(schema.get_subclass_names(label) for label in labels)
     )
+    # Edges of the base class E are stored in `out_` and `in_`, without a class name.
     return [name for name in field_names if (to_lower_case(name[len(prefix) :]) or "e") in edge_classes]
 
 
@@ -66,12 +67,12 @@ def can_hold_edges(value: object) -> bool:
 
 
 def unwrap_map(value: Any) -> Any:
-    """Return the values of a map, to which a graph function applies. Return any other value as it is."""
+    """Return a map's values, because graph functions apply to them. Return any other value unchanged."""
     return list(value.values()) if isinstance(value, dict) and not isinstance(value, Document) else value
 
 
 def resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
-    """Yield the record that a value is or links to, or the records that a collection links to."""
+    """Resolve a record, a link or a collection of links to records. Dangling links are skipped."""
     if isinstance(value, RecordRow):
         yield value
     elif isinstance(value, RID):
@@ -110,7 +111,7 @@ def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
 
 
 def get_neighbor(edge: RecordRow, direction: str) -> RID:
-    """Return the other end of an edge that a vertex lists in one direction."""
+    """Return the vertex that is reached by following an edge in the given direction."""
     end = edge.get("in" if direction == "out" else "out")
     # A record without this link is not an edge. It is the other vertex of a lightweight edge.
     return end if isinstance(end, RID) else edge.rid
@@ -139,7 +140,7 @@ def _list_links(value: Any) -> list[RID]:
     return [item for item in list_items(value) if isinstance(item, RID)] if is_collection(value) else []
 
 
-# The functions of a vertex, with the directions in which they look.
+# The functions that apply to a vertex, with the edge directions that they follow.
 NEIGHBOR_DIRECTIONS = {"out": ["out"], "in": ["in"], "both": ["out", "in"]}
 EDGE_DIRECTIONS = {"oute": ["out"], "ine": ["in"], "bothe": ["out", "in"]}
 GRAPH_FUNCTIONS: dict[str, GraphFunction] = {

@@ -1,4 +1,8 @@
-"""Follows links in batches: linked records that expressions need are fetched for many rows at once."""
+"""Fetches the records that expressions reach through links, such as `owner` in `owner.name`.
+
+Fetching each link separately would cost one request per row. Instead, a cache miss aborts the evaluation of a row,
+the missing records of many rows are fetched together, and those rows are evaluated again.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ Result = TypeVar("Result")
 # `DatabaseView.get_batches`, or `find_no_records`.
 GetBatches = Callable[[Sequence[RID]], Iterable[list[RawRecord | None]]]
 
-# Maximum size of the bodies of cached linked records. A record needs several times the size of its body in memory.
+# Limit on the total body size of the cached records. In memory, a record takes several times its body size.
 CACHE_BYTES = 32 << 20
 
 
@@ -28,16 +32,17 @@ def find_no_records(rids: Sequence[RID]) -> list[list[RawRecord | None]]:
 
 
 class LinkCacheMiss(Exception):
-    """A linked record is not cached yet. It has been added to the records to fetch."""
+    """A linked record is not cached yet, and has been queued for fetching."""
 
 
 class LinkCache:
-    """A cache of linked records. It runs the computation of each row again until all of its links are cached.
+    """A cache of linked records, which repeats each row's computation until all the records that it needs are cached.
 
-    If the links of a batch overflow the cache, its remaining rows read through: each fetches its records while it is
-    computed. So a row can follow any number of links in bounded memory.
+    If a batch needs more records than fit in the cache, its remaining rows switch to read-through mode, in which a
+    miss is fetched immediately. This lets a row follow any number of links in bounded memory.
 
-    `meter` starts at 0 for each run. The results that wait for an earlier row have the limit of one row.
+    `meter` is reset before each computation. Results that are buffered behind an unfinished row share the memory
+    limit of a single row.
     """
 
     def __init__(
@@ -75,15 +80,15 @@ class LinkCache:
         return self._read_through(items) if missing else iter(items)
 
     def read_records(self, rids: Sequence[RID]) -> Iterator[RecordRow | None]:
-        """Yield the record of each id, or None. A caller that knows all ids in advance needs no `compute_for_each`."""
-        # Fetching the other records may evict these.
+        """Yield each record, or None if it is missing. Use this instead of `compute_for_each` if the ids are known."""
+        # Hold on to the cached records, because fetching the others may evict them.
         cached = {rid: self._records[rid] for rid in rids if rid in self._records}
         fetched_rids = self._read_through([rid for rid in rids if rid not in cached])
         for rid in rids:
             yield cached[rid] if rid in cached else self._records[next(fetched_rids)]
 
     def keep_rows(self, rows: Iterable[RecordRow]) -> None:
-        """Cache records that the query has read in another way, as far as they fit."""
+        """Cache records that the query has already read by other means, until the cache is full."""
         for row in rows:
             if not self._is_full and (rid := row.rid) not in self._records:
                 self._records[rid] = row
@@ -113,14 +118,14 @@ class LinkCache:
     ) -> Iterator[tuple[Item, Result]]:
         """Yield each item with its result, in order. Linked records are fetched as needed.
 
-        After each result, the meter has the size of its values.
+        Whenever a result is yielded, the meter holds the size of its computed values.
 
         Args:
             batches: the items, in batches that fit into memory.
-            compute: computes the result of one item. It is called again each time that a linked record was missing.
+            compute: computes the result for one item. It is called again after each cache miss.
         """
         for batch in batches:
-            # Most expressions follow no links, so no result needs to wait until the first record is missing.
+            # Most expressions follow no links, so results are yielded without buffering until the first cache miss.
             for index, item in enumerate(batch):
                 self._reads_through = False
                 self._meter.computed_bytes = 0
@@ -153,36 +158,48 @@ class LinkCache:
 
     def compute_with_links(self, compute: Callable[[], Result]) -> Result:
         """Compute one result. Linked records are fetched as needed."""
-        return next(self._compute_batch([None], lambda _: compute()))[1]
+        _, result = next(self._compute_batch([None], lambda _: compute()))
+        return result
 
     def _compute_batch(self, batch: Sequence[Item], compute: Callable[[Item], Result]) -> Iterator[tuple[Item, Result]]:
-        done = 0
-        # Each result that waits for an earlier one, with its size.
-        results: dict[int, tuple[Result, int]] = {}
-        results_bytes = 0
+        """Yield each item with its result, in order, fetching linked records in as few requests as possible.
+
+        `compute` raises LinkCacheMiss when it follows a link to an uncached record, whose id is then added to
+        `_missing_rids`. Each round tries the unfinished items, yields the results that are next in order, and fetches
+        all the missing records together. If they do not fit in the cache, the remaining items are computed one per
+        round in read-through mode, where a miss fetches the record immediately instead of raising.
+        """
+        next_index = 0
+        # Results that have not been yielded yet, with their sizes, by item index.
+        buffered: dict[int, tuple[Result, int]] = {}
+        buffered_bytes = 0
         has_overflowed = False
-        while done < len(batch):
-            # While this generator waited, another step of the query may have used the cache.
+        while next_index < len(batch):
+            # Another query stage may have changed the mode while this generator was suspended.
             self._reads_through = has_overflowed
-            for index in range(done, done + 1 if has_overflowed else len(batch)):
-                if index in results:
+            end_index = next_index + 1 if has_overflowed else len(batch)
+            for index in range(next_index, end_index):
+                if index in buffered:
                     continue
-                if index > done and results_bytes > COMPUTED_BYTES:
+                if index > next_index and buffered_bytes > COMPUTED_BYTES:
                     break
                 self._meter.computed_bytes = 0
                 try:
-                    results[index] = compute(batch[index]), self._meter.computed_bytes
-                    results_bytes += self._meter.computed_bytes
+                    buffered[index] = compute(batch[index]), self._meter.computed_bytes
+                    buffered_bytes += self._meter.computed_bytes
                 except LinkCacheMiss:
                     if len(self._missing_rids) >= GET_IDS:
                         break
             missing_rids = list(self._missing_rids)
             self._missing_rids = {}
-            while done in results:
-                result, self._meter.computed_bytes = results.pop(done)
-                results_bytes -= self._meter.computed_bytes
-                yield batch[done], result
-                done += 1
+
+            while next_index in buffered:
+                result, result_bytes = buffered.pop(next_index)
+                buffered_bytes -= result_bytes
+                self._meter.computed_bytes = result_bytes
+                yield batch[next_index], result
+                next_index += 1
+
             if missing_rids and not self._try_cache_records(missing_rids):
                 has_overflowed = True
 

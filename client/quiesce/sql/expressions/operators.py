@@ -1,4 +1,4 @@
-"""The operators of expressions: +, -, *, /, % and ||, and comparisons such as =, <, LIKE, IN and CONTAINS.
+"""SQL operators: +, -, *, /, % and ||, and comparisons such as =, <, LIKE, IN and CONTAINS.
 
 Arithmetic follows OrientDB 3.2 (OMathExpression, OSQLFunctionAverage): the result has the wider type of the two
 operands. An integer combined with a FLOAT becomes a FLOAT.
@@ -46,15 +46,18 @@ from quiesce.sql.syntax import Comparator
 
 # Java's BigDecimal is exact for all operations except division.
 _EXACT = Context(prec=1_000)
-# The sum of two integers below this bound fits their type.
+# Adding two integers below this bound cannot overflow their type.
 _HALF_RANGES = {int: 1 << 30, Long: 1 << 62}
 
 
 def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
-    """Return `left operator right`. An INTEGER overflows as in Java.
+    """Evaluate `left operator right` by OrientDB's rules. An INTEGER overflows as in Java.
+
+    `||` concatenates collections. `+` and `-` also accept null and times, and `+` concatenates any other values as
+    strings. All remaining combinations yield null.
 
     Raises:
-        UnfitValue: a division of integers or decimals by zero, or a time with a value that is no number and no time.
+        UnfitValue: an integer or decimal is divided by zero, or a time is combined with anything but a number or time.
     """
     if operator == "||":
         return _concatenate(left, right)
@@ -62,7 +65,9 @@ def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
         return _apply_to_numbers(operator, left, right)
     if operator not in "+-":
         return None
+
     if left is None or right is None:
+        # Null acts like zero: `x + null` and `x - null` are x, and `null - x` is -x.
         operand = right if left is None else left
         if operator == "+":
             return operand
@@ -75,7 +80,7 @@ def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
 
 
 def add_numbers(left: Any, right: Any) -> Any:
-    """Return `left + right`. It is fast for the usual steps of a sum, which neither change the type nor overflow."""
+    """Return `left + right`, with a fast path for sum() when the addition neither widens the type nor overflows."""
     left_class = type(left)
     right_class = type(right)
     if left_class is right_class is float:
@@ -102,13 +107,13 @@ def _concatenate(left: Any, right: Any) -> Any:
 
 
 def _apply_to_times(operator: str, left: Any, right: Any) -> Any:
-    """Return the sum or the difference as a time. A number counts milliseconds."""
+    """Add or subtract two operands, of which at least one is a time. Numbers are milliseconds; the result is a time."""
     if all(is_number(operand) or get_type(operand) in TIME_TYPES for operand in (left, right)):
         with suppress(ValueError):
             zone = get_time_zone(left, right)
             left_ms, right_ms = (int(convert(operand, ValueType.LONG, zone)) for operand in (left, right))
             return convert(_apply_to_integers(operator, left_ms, right_ms), ValueType.DATETIME, zone)
-    raise UnfitValue(detail=f"{to_text(left)[:100]} {operator} {to_text(right)[:100]} is not a time")
+    raise UnfitValue(detail=f"{to_text(left)[:100]} {operator} {to_text(right)[:100]} does not produce a valid time")
 
 
 def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
@@ -154,6 +159,7 @@ def _apply_to_integers(operator: str, left: int, right: int) -> int | float:
         case "*":
             return left * right
         case _:
+            # As in Java, the remainder has the sign of the dividend.
             remainder = int(math.copysign(1, left)) * (abs(left) % abs(right))
             if operator == "%":
                 return remainder
@@ -181,6 +187,7 @@ def _apply_to_floats(operator: str, left: float, right: float) -> float:
 
 
 def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
+    """Apply an arithmetic operator like Java's BigDecimal, including the scale (decimal places) of the result."""
     if not left.is_finite() or not right.is_finite():
         raise OverflowError
     match operator:
@@ -191,7 +198,7 @@ def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
         case "*":
             return _EXACT.multiply(left, right)
         case "%":
-            # As BigDecimal.remainder, whose quotient has the scale of the left operand minus that of the right one.
+            # Follow BigDecimal.remainder, whose quotient has the left operand's scale minus the right operand's scale.
             exponent = int(left.as_tuple().exponent) - int(right.as_tuple().exponent)
             quotient = _EXACT.normalize(_EXACT.divide_int(left, right))
             if quotient:
@@ -221,12 +228,15 @@ def is_between(value: Any, low: Any, high: Any) -> bool:
     """Return whether `value BETWEEN low AND high`."""
     if type(value) is type(low) is type(high) is int:
         return bool(low <= value <= high)
-    above, below = (compare_values(value, _convert_bound(bound, value)) for bound in (low, high))
-    return above is not None and below is not None and above >= 0 >= below
+    order_to_low = compare_values(value, _convert_bound(low, value))
+    order_to_high = compare_values(value, _convert_bound(high, value))
+    if order_to_low is None or order_to_high is None:
+        return False
+    return order_to_low >= 0 and order_to_high <= 0
 
 
 def _convert_bound(bound: Any, value: Any) -> Any:
-    """Convert a bound to the type of a number, as OrientDB does: `1 BETWEEN 1.5 AND 2` is true."""
+    """If `value` is a number, convert the bound to its type. As in OrientDB, `1 BETWEEN 1.5 AND 2` is thus true."""
     try:
         return convert(bound, get_type(value)) if is_number(value) else bound
     except ValueError:
@@ -254,7 +264,7 @@ def _contains_item(value: Any, operand: Any) -> bool:
 
 def _is_in_collection(value: Any, collection: Any) -> bool:
     if value is None:
-        # As in OrientDB: only a set finds null.
+        # As in OrientDB, `null IN x` can only be true if x is a set.
         return get_type(collection) is ValueType.SET and None in collection
     # A collection matches as a whole, or by any of its items.
     candidates = [value, *list_values(value)] if is_multi_value(value) else [value]
@@ -264,7 +274,8 @@ def _is_in_collection(value: Any, collection: Any) -> bool:
 
 
 def compile_membership_test(collection: list[Any]) -> Callable[[Any], bool]:
-    """Return a function for `value IN collection`. It needs no loop over items whose type has an order."""
+    """Compile `value IN collection` for a constant collection. Sortable types use a set lookup instead of a loop."""
+    # `compile_equality_test` needs items of a single type and time zone.
     groups: dict[tuple[ValueType, tzinfo | None], list[Any]] = {}
     for item in collection:
         column = unwrap_column(item)
@@ -313,7 +324,7 @@ COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
     Comparator.IN: _is_in_collection,
     Comparator.NOT_IN: lambda value, collection: not _is_in_collection(value, collection),
 }
-# Operators that compare one value with another. They respect the collate of a property.
+# Operators that compare two scalars. They respect a property's collation.
 SINGLE_VALUE_OPERATORS = frozenset(
     (
         Comparator.EQUAL,

@@ -1,4 +1,4 @@
-"""The patterns of LIKE and MATCHES. For both, the time of a match is linear in the length of the text."""
+"""Pattern matching for LIKE and MATCHES. Both run in time linear in the length of the input string."""
 
 from __future__ import annotations
 
@@ -13,24 +13,32 @@ from quiesce.records.types import is_string
 from quiesce.unicode import format_short_repr, to_lower_case
 
 _MAX_LIKE_CHARACTERS = 4_096
-# OrientDB turns the wildcards into `.` and `.*` of Java, which match none of these.
+# OrientDB translates the wildcards to Java's `.` and `.*`, which do not match these characters.
 _LINE_TERMINATORS = "\n\r\x85\u2028\u2029"
-# More than for a property, because a slow pattern delays only the query that uses it.
+# This is higher than the limit for property patterns, because a slow pattern delays only the query that uses it.
 _MAX_AUTOMATON_BYTES = 1 << 20
 
 
 class LikePattern:
-    """A pattern of LIKE: `%` matches any text in one line, `?` any character in it, and case is ignored.
+    """A case-insensitive LIKE pattern: `%` matches any substring and `?` any character, except line breaks.
 
     This is the Shift-And algorithm (Baeza-Yates and Gonnet, 1992), which never backtracks. Bit n of the state is set if
     the text so far matches the first n characters of the pattern. A `%` does not count as a character.
     """
 
     def __init__(self, pattern: str) -> None:
+        """Compile a LIKE pattern into bit masks for the Shift-And matching algorithm.
+
+        The matcher's state has bit n set if the text so far matches the first n pattern characters, not counting `%`.
+        A matching literal or `?` advances a bit by one position, and `%` keeps it in place. The text matches if
+        `_final_bit` is set at the end. Wildcards do not match line breaks.
+        """
         pattern = to_lower_case(pattern)
+        # Used to reject most texts with a quick substring search.
         self._longest_literal = max(re.split("[%?]", pattern), key=len)
         literal_masks: dict[str, int] = {}
-        self._percent_mask = self._question_mask = 0
+        self._percent_mask = 0
+        self._question_mask = 0
         bit = 1
         for character in pattern:
             if character == "%":
@@ -42,10 +50,13 @@ class LikePattern:
                 literal_masks[character] = literal_masks.get(character, 0) | bit
             bit <<= 1
         self._final_bit = bit
-        # For each character: the bits that it advances, and the bits that it keeps.
+
+        # For each input character: the state bits that it advances, and the state bits that it keeps.
         self._masks = {
             character: (mask | self._question_mask, self._percent_mask) for character, mask in literal_masks.items()
-        } | {character: (literal_masks.get(character, 0), 0) for character in _LINE_TERMINATORS}
+        }
+        for character in _LINE_TERMINATORS:
+            self._masks[character] = (literal_masks.get(character, 0), 0)
 
     def matches(self, text: str) -> bool:
         """Return whether the whole text matches."""
@@ -57,7 +68,7 @@ class LikePattern:
         wildcard_masks = (self._question_mask, self._percent_mask)
         for character in text:
             advance_mask, keep_mask = self._masks.get(character, wildcard_masks)
-            state = (state & advance_mask) << 1 | state & keep_mask
+            state = ((state & advance_mask) << 1) | (state & keep_mask)
             if not state:
                 return False
         return bool(state & self._final_bit)
@@ -65,27 +76,30 @@ class LikePattern:
 
 @lru_cache(64)
 def compile_like_pattern(pattern: str) -> LikePattern:
-    """Compile a pattern of LIKE.
+    """Compile a LIKE pattern.
 
     Raises:
         UnfitValue: the pattern is too long.
     """
     if len(pattern) > _MAX_LIKE_CHARACTERS:
         raise UnfitValue(
-            detail=f"a pattern of LIKE has {len(pattern):,} characters, more than {_MAX_LIKE_CHARACTERS:,}"
+            detail=f"the LIKE pattern is too long: {len(pattern):,} characters (maximum {_MAX_LIKE_CHARACTERS:,})"
         )
     return LikePattern(pattern)
 
 
 class RegexMatcher:
-    """Evaluates MATCHES for one query. Its regular expressions share PATTERN_STEPS, which also bounds their memory."""
+    """Evaluates MATCHES for one query.
+
+    All regular expressions in the query share a compilation budget of PATTERN_STEPS, which also bounds their memory.
+    """
 
     def __init__(self) -> None:
         self._tests: dict[str, Callable[[str], bool]] = {}
         self._remaining_steps = PATTERN_STEPS
 
     def matches(self, text: object, regex: object) -> bool:
-        """Return whether a whole text matches a regular expression in Java's syntax. Other values never match.
+        """Return whether an entire string matches a Java regular expression. Values of other types never match.
 
         Raises:
             CoreDistributionMissing: only the client is installed.
@@ -99,7 +113,7 @@ class RegexMatcher:
 
     def _compile(self, regex: str) -> Callable[[str], bool]:
         try:
-            # The only import from a higher layer. The engine is native code, which the client's wheel does not have.
+            # This is the only import from a higher layer: the regex engine is native code, and not in the client wheel.
             from quiesce_core.schema.patterns import build_pattern
         except ModuleNotFoundError:
             raise reasons.core_distribution_missing() from None

@@ -1,8 +1,8 @@
-"""Reads the values of a record when a statement uses them, and as its properties declare them.
+"""Decodes stored records into rows, lazily if possible, and coerces their values to the declared property types.
 
-The nodes check only the JSON of a value, and an index has only that JSON. So another client can store a link in a
-STRING property, or a number in a list of texts. Read by its own type, such a value would compare differently than its
-key. An index would then change the rows of a query.
+Nodes validate and index only the JSON form of a value. Another client can therefore store a link in a STRING
+property, or a number in a list of strings. If such a value kept its stored type, it would compare differently from
+its index key, and a query would return different rows depending on whether it used the index.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from quiesce.sql.rows import RecordRow
 from quiesce.sql.times import localize_times
 
 _INTEGER_CLASSES = frozenset((type(None), Byte, Short, int, Long))
-# By the declared type: the classes whose values compare as their keys do. Links and booleans always do.
+# For each declared type, the classes whose values compare like their index keys. Links and booleans always do.
 _FITTING_CLASSES: dict[str, frozenset[type]] = {
     **dict.fromkeys(NUMBER_TYPES, _INTEGER_CLASSES | {Float, float, Decimal}),
     **dict.fromkeys(INTEGER_TYPES, _INTEGER_CLASSES),
@@ -44,16 +44,18 @@ _FITTING_CLASSES: dict[str, frozenset[type]] = {
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
 # A longer `@fieldTypes` lists the items of one particular collection, so it is not worth caching.
 MAX_FIELD_TYPES_BYTES = 2_000
-# What a damaged body may raise. The decoding of the whole record then reports the damage.
+# Errors that a damaged body may raise. Callers fall back to decoding the whole record, which reports the damage.
 DECODING_ERRORS = (msgspec.DecodeError, ValueError, ArithmeticError, RecursionError)
 _SPECIAL_NAMES = RESERVED_KEYS | {"@class", "@this"}
-# Calling an enum, or naming one of its members, is slow for a loop over all records.
+# Precomputed, because calling an enum or accessing its members is too slow for a per-record loop.
 _KINDS = {int(kind): kind for kind in RecordKind}
 _DOCUMENT = RecordKind.DOCUMENT
 
 
 class _CheckedProperty(NamedTuple):
-    # Its type, or that of its items.
+    """A property whose stored values may need to be coerced to the declared type."""
+
+    # The property's type, or its item type if it is a collection (`has_items`).
     type_name: str
     has_items: bool
     # A value of one of these classes needs no further check.
@@ -62,7 +64,7 @@ class _CheckedProperty(NamedTuple):
     def needs_conversion(self, value: Any) -> bool:
         if self.has_items and not is_collection(value):
             return False
-        return not _fit_type(value if self.has_items else (value,), self.type_name)
+        return not _all_match_type(value if self.has_items else (value,), self.type_name)
 
 
 class RowDecoder:
@@ -73,7 +75,11 @@ class RowDecoder:
         self._properties_by_cluster: dict[int, dict[str, _CheckedProperty]] = {}
 
     def decode_row(self, record: RawRecord) -> RecordRow:
-        """Return the row of a record. Raises InvalidDocument if its body is damaged."""
+        """Decode a whole record, and coerce any field that conflicts with its declared property type.
+
+        Raises:
+            InvalidDocument: the record body is damaged.
+        """
         row = RecordRow.from_record(record, self._schema.time_zone)
         if row.kind is not _DOCUMENT:
             return row
@@ -83,7 +89,7 @@ class RowDecoder:
             value = document.get(name)
             if type(value) in declared.plain_classes or not declared.needs_conversion(value):
                 continue
-            # If a value or one of its items is no key, no index has the field. So it stays as it is.
+            # A value that is not a valid index key cannot be in any index, so it is left unchanged.
             with suppress(ValueError, ArithmeticError):
                 json_fields = json_fields or _decode_exact_json(record.body)
                 if declared.has_items:
@@ -111,13 +117,13 @@ class RowDecoder:
         def decode_and_check(text: bytes) -> Any:
             value = decode(text)
             if declared is not None and type(value) not in declared.plain_classes and declared.needs_conversion(value):
-                raise ValueError(f"the field `{name}` contradicts its property")
+                raise ValueError(f"field `{name}` does not match its property type")
             return value if zone is UTC else localize_times(value, zone)
 
         return decode_and_check
 
     def may_convert(self, cluster_id: int, name: str) -> bool:
-        """Return whether a property can change the stored value of a field."""
+        """Return whether a field's stored value may need to be coerced to its property type."""
         return name in self._get_properties(cluster_id)
 
     def _get_properties(self, cluster_id: int) -> dict[str, _CheckedProperty]:
@@ -126,13 +132,14 @@ class RowDecoder:
             properties = self._properties_by_cluster[cluster_id] = {}
             for declared in self._schema.get_properties(owner.name).values() if owner else ():
                 has_items = declared.type.upper() in ("EMBEDDEDLIST", "EMBEDDEDSET")
-                if (type_name := (declared.linked_type if has_items else declared.type).upper()) in _FITTING_CLASSES:
+                type_name = (declared.linked_type if has_items else declared.type).upper()
+                if type_name in _FITTING_CLASSES:
                     plain_classes = frozenset[type]() if has_items else _FITTING_CLASSES[type_name] - {Float}
                     properties[declared.name] = _CheckedProperty(type_name, has_items, plain_classes)
         return self._properties_by_cluster[cluster_id]
 
     def _convert_key(self, json_value: Any, type_name: str) -> Any:
-        """Return the value that an index has for some JSON. Raises ValueError if an index refuses it."""
+        """Return a JSON value as an index would store it. Raises ValueError if it is not a valid index key."""
         key_field = KeyField(type_name)
         (value,), _ = decode_key([key_field], encode_value(key_field, json_value))
         if type_name == "FLOAT" and value is not None and not math.isfinite(value):
@@ -143,15 +150,15 @@ class RowDecoder:
 
 
 class _LazyRow(RecordRow):
-    """A stored record that decodes each field on first use. It is read-only, and does not leave its query.
+    """A stored record that decodes each field on first use. It is read-only, and never escapes from its query.
 
-    In every unusual case it decodes the whole record, so `RowDecoder.decode_row` alone defines what a record means.
+    In any unusual case it falls back to `RowDecoder.decode_row`, so the decoding rules are defined only there.
     """
 
     __slots__ = ("_body", "_cluster", "_decoded", "_decoder", "_field_types", "_position", "_rid", "_texts", "_values")
 
     def __init__(self, record: ScannedRecord, decoder: RowDecoder) -> None:
-        # A reference to a message would keep the whole answer of the node in memory.
+        # Copy the fields, because a reference to the message would keep the node's whole response in memory.
         self._cluster = record.cluster
         self._position = record.position
         self._rid = record.rid if type(record) is RawRecord else None
@@ -163,7 +170,7 @@ class _LazyRow(RecordRow):
         self._decoder = decoder
         self._decoded: RecordRow | None = None
         self._field_types = b""
-        # The JSON of each field, after the first use of one. Empty: the fields are read from the decoded record.
+        # The raw JSON of each field. None until a field is used; empty if the whole record must be decoded instead.
         self._texts: dict[str, msgspec.Raw] | None = None
         self._values: dict[str, Any] = {}
 
@@ -186,7 +193,7 @@ class _LazyRow(RecordRow):
         return name
 
     def decode(self) -> RecordRow:
-        """Return an ordinary row. Raises InvalidDocument if the body is damaged."""
+        """Return the fully decoded row. Raises InvalidDocument if the body is damaged."""
         if self._decoded is None:
             self._decoded = self._decoder.decode_row(RawRecord(self.rid, self.version, self.kind, self._body))
             # Memory limits count a record once, so the row must not keep both forms.
@@ -216,13 +223,15 @@ class _LazyRow(RecordRow):
         return value
 
     def _get_special_field(self, name: str, default: Any) -> Any:
-        if name == "@class" and (text := bytes(self._split_body().get(name, b""))).startswith(b'"'):
-            self._values[name] = msgspec.json.decode(text)
-            return self._values[name]
+        if name == "@class":
+            text = bytes(self._split_body().get(name, b""))
+            if text.startswith(b'"'):
+                self._values[name] = msgspec.json.decode(text)
+                return self._values[name]
         return super().get(name, default)
 
     def __copy__(self) -> _LazyRow:
-        # The default would read `document`, and so decode the record.
+        # The default implementation would read `document`, which decodes the whole record.
         row = object.__new__(_LazyRow)
         for name in (*_LazyRow.__slots__, "version", "kind", "size", "variables"):
             setattr(row, name, getattr(self, name))
@@ -236,7 +245,7 @@ class _LazyRow(RecordRow):
         return (name for name in self._split_body() or self.document if name not in RESERVED_KEYS and name != "@class")
 
     def stream_links(self, name: str) -> Iterator[RID] | None:
-        """Return the items of a list of links without decoding all of them. None: use `get` for this field."""
+        """Iterate lazily over a list of links. Return None if the field must be read with `get` instead."""
         text = self._split_body().get(name)
         if text is None or name in _SPECIAL_NAMES or "=" in name or self._decoder.may_convert(self._cluster, name):
             return None
@@ -255,7 +264,7 @@ class _LazyRow(RecordRow):
         return self._texts
 
 
-def _fit_type(values: Any, type_name: str) -> bool:
+def _all_match_type(values: Any, type_name: str) -> bool:
     fitting_classes = _FITTING_CLASSES[type_name]
     for value in values:
         # A number that is too large for a FLOAT is decoded as infinity, but its key is finite.

@@ -1,4 +1,4 @@
-"""`format(pattern, …)` and `.format(pattern)`: the common part of Java's String.format. Other patterns are refused."""
+"""Implements `format(pattern, …)` and `.format(pattern)` for the commonly used subset of Java's String.format."""
 
 from __future__ import annotations
 
@@ -25,30 +25,36 @@ from quiesce.sql.expressions.values import is_multi_value, list_values
 from quiesce.sql.rows import check_computed_size
 from quiesce.sql.times import format_time_pattern
 
+# %[argument number$][flags][width][.precision]conversion
 _SPECIFIER = re.compile(r"%(?:([1-9]\d?)\$)?([-0,]*)([1-9]\d{0,2})?(?:\.(\d\d?))?(.?)", re.DOTALL | re.ASCII)
 _CONSTANTS = {"%%": "%", "%n": "\n"}
 _EXACT = Context(prec=1_000, rounding=ROUND_HALF_UP)
 
 
 def format_values(pattern: Any, *values: Any) -> str:
-    """Return a pattern with a value in the place of each `%s`, `%d` and `%f`.
+    """Substitute the values for the `%s`, `%d` and `%f` specifiers in a pattern, like Java's String.format.
 
     Raises:
-        StatementNotSupported: the pattern has another specifier.
-        UnfitValue: a value is missing, or does not fit its specifier.
+        StatementNotSupported: the pattern contains an unsupported specifier.
+        UnfitValue: a value is missing, or has the wrong type for its specifier.
     """
     if not is_string(pattern):
-        raise UnfitValue(detail=f"the pattern of format() must be a text, not `{to_text(pattern)[:100]}`")
-    next_position = size_bytes = 0
+        raise UnfitValue(detail=f"the format() pattern must be a string, not `{to_text(pattern)[:100]}`")
+    next_position = 0
+    size_bytes = 0
 
     def format_specifier(specifier: re.Match[str]) -> str:
         nonlocal next_position, size_bytes
         if specifier[0] in _CONSTANTS:
             return _CONSTANTS[specifier[0]]
-        position = int(specifier[1]) - 1 if specifier[1] else next_position
-        next_position += not specifier[1]
+        # A specifier such as `%2$s` selects its argument by number.
+        if argument_number := specifier[1]:
+            position = int(argument_number) - 1
+        else:
+            position = next_position
+            next_position += 1
         if position >= len(values):
-            raise UnfitValue(detail=f"format() has no value for `{specifier[0]}`")
+            raise UnfitValue(detail=f"format() is missing an argument for `{specifier[0]}`")
         text = _format_value(values[position], specifier)
         size_bytes += len(text)
         check_computed_size(size_bytes)
@@ -58,12 +64,18 @@ def format_values(pattern: Any, *values: Any) -> str:
 
 
 def _format_value(value: Any, specifier: re.Match[str]) -> str:
+    """Format one value according to a specifier such as `%-10s`, `%05d` or `%,.2f`."""
     _, flags, width, precision, conversion = specifier.groups("")
-    is_known = {"s": flags in ("", "-"), "d": not precision, "f": True}.get(conversion)
-    if not is_known or (set(flags) & {"-", "0"} and not width) or set(flags) >= {"-", "0"}:
+    is_supported = {"s": flags in ("", "-"), "d": not precision, "f": True}.get(conversion)
+    is_left_aligned = "-" in flags
+    is_zero_padded = "0" in flags
+    is_width_missing = (is_left_aligned or is_zero_padded) and not width
+    if not is_supported or is_width_missing or (is_left_aligned and is_zero_padded):
         raise StatementNotSupported(what=f"`{specifier[0]}` in format()", instead=": use %s, %d or %f")
+
     if conversion == "s" or value is None:
-        text = to_java_text(value)[: int(precision) if precision else None]
+        max_length = int(precision) if precision else None
+        text = to_java_text(value)[:max_length]
     elif not is_number(value) or (get_type(value) in INTEGER_TYPES) is not (conversion == "d"):
         raise UnfitValue(detail=f"`{specifier[0]}` cannot format the {get_type(value)} `{to_text(value)[:100]}`")
     elif isinstance(value, float) and not math.isfinite(value):
@@ -73,14 +85,16 @@ def _format_value(value: Any, specifier: re.Match[str]) -> str:
         number = Decimal(repr(float(value)) if isinstance(value, float) else value)
         if number.adjusted() > _EXACT.prec // 2:
             raise UnfitValue(detail=f"`{to_text(value)[:100]}` has too many digits for format()")
-        rounded = _EXACT.quantize(number, Decimal(1).scaleb(-int(precision or 6) if conversion == "f" else 0))
+        decimal_places = int(precision or 6) if conversion == "f" else 0
+        rounded = _EXACT.quantize(number, Decimal(1).scaleb(-decimal_places))
         text = format(rounded, ",f" if "," in flags else "f")
-        text = text.zfill(int(width)) if "0" in flags else text
-    return text.ljust(int(width)) if "-" in flags else text.rjust(int(width or 0))
+        if is_zero_padded:
+            text = text.zfill(int(width))
+    return text.ljust(int(width)) if is_left_aligned else text.rjust(int(width or 0))
 
 
 def format_value(now: datetime, value: Any, pattern: Any, *zone_names: Any) -> Any:
-    """Return `value.format(pattern[, zone])`. Times take the pattern of a time, other values that of `format`."""
+    """Implement `value.format(pattern[, zone])`. Times use a date pattern, and other values a `format()` pattern."""
     zone = load_time_zone(to_text(zone_names[0])) if zone_names else now.tzinfo or UTC
 
     def format_time(time: Any) -> str:
@@ -88,7 +102,9 @@ def format_value(now: datetime, value: Any, pattern: Any, *zone_names: Any) -> A
         try:
             return format_time_pattern(instant.astimezone(zone), to_text(pattern))
         except (AttributeError, OverflowError):
-            raise UnfitValue(detail=f"`{to_text(time)[:100]}` is not a time of the years 1 to 9999") from None
+            raise UnfitValue(
+                detail=f"cannot format `{to_text(time)[:100]}`: it is outside the years 1 to 9999"
+            ) from None
 
     if get_type(value) in TIME_TYPES:
         return format_time(value)

@@ -1,13 +1,13 @@
 """How OrientDB compares and sorts values.
 
-The rules of comparisons are those of OrientDB 3.2, taken from its code (OQueryOperatorEquals, OLtOperator,
+The comparison rules match OrientDB 3.2. They were taken from its code (OQueryOperatorEquals, OLtOperator,
 OType.castComparableNumber, OQueryHelper.like) and from tests against it. Two numbers are converted to the wider of
-their types. Otherwise the right value is converted to the type of the left one, by the table in conversion.py. If that
-is impossible, the values are not equal and have no order.
+their types. Otherwise the right value is converted to the left value's type, using the table in conversion.py. If
+that fails, the values are neither equal nor comparable.
 
-ORDER BY sorts texts like java.text.Collator for English, with three levels: letters are compared first, then accents,
-then case. A space or a hyphen has only the weight of an accent. The order was measured character by character with the
-JDK's collator. Scripts other than Latin are sorted by code point, in the JDK and here.
+ORDER BY sorts strings like java.text.Collator for English, which compares three levels: letters first, then accents,
+then case. Spaces and hyphens are only as significant as accents. The order was measured character by character with
+the JDK's collator. As in the JDK, non-Latin scripts are sorted by code point.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ _NUMBER_RANKS = {number_type: rank for rank, number_type in enumerate(NUMBER_TYP
 _WHOLE_NUMBERS = frozenset((int, Long))
 
 
-# The types that have an order, each with the function that makes the key to compare.
+# The sortable types, each with the function that computes its comparison key.
 ORDER_KEYS: dict[ValueType, Callable[[Any], Any]] = {
     ValueType.BOOLEAN: bool,
     **dict.fromkeys(NUMBER_TYPES, make_number_key),
-    # Java orders texts by UTF-16 units.
+    # Java orders strings by UTF-16 code units.
     ValueType.STRING: lambda text: text.encode("utf-16-be", "surrogatepass"),
     **dict.fromkeys(TIME_TYPES, to_milliseconds),
     ValueType.LINK: lambda rid: rid.parts,
@@ -63,7 +63,7 @@ def get_wider_type(left: Any, right: Any) -> ValueType:
 
 
 def get_time_zone(left: Any, right: Any) -> tzinfo:
-    """Return the time zone for an operation on two values: that of the first DATETIME, which has its database's."""
+    """Return the time zone of the first DATETIME operand, which is the database's time zone. The default is UTC."""
     return getattr(left, "tzinfo", None) or getattr(right, "tzinfo", None) or UTC
 
 
@@ -78,12 +78,12 @@ def to_float32(value: float) -> Float:
 def _choose_common_type(left_type: ValueType, right_type: ValueType) -> ValueType:
     if left_type in _NUMBER_RANKS and right_type in _NUMBER_RANKS:
         return max(left_type, right_type, key=_NUMBER_RANKS.__getitem__)
-    # A day is its midnight. The other value keeps its time.
+    # Compare a DATE as midnight of that day, so that the other value keeps its time of day.
     return ValueType.DATETIME if left_type is ValueType.DATE and right_type is not left_type else left_type
 
 
 def _convert_to_common_type(left: Any, right: Any) -> tuple[ValueType, Any, Any] | None:
-    """Return the type in which two values are compared, and both values in it. Return None if there is none."""
+    """Convert two values for comparison. Return (common type, left, right), or None if they are not comparable."""
     left_type = get_type(left)
     right_type = get_type(right)
     if left is None or right is None:
@@ -94,27 +94,30 @@ def _convert_to_common_type(left: Any, right: Any) -> tuple[ValueType, Any, Any]
     common_type = _choose_common_type(left_type, right_type)
     zone = get_time_zone(left, right)
     try:
-        left, right = convert(left, common_type, zone), convert(right, common_type, zone)
+        converted_left = convert(left, common_type, zone)
+        converted_right = convert(right, common_type, zone)
     except InvalidTimeText as error:
-        raise UnfitValue(detail=f"`{str(error)[:100]}` is not a time; an example is 2020-01-31 23:59:59") from None
+        raise UnfitValue(
+            detail=f"`{str(error)[:100]}` is not a valid time; use the format 2020-01-31 23:59:59"
+        ) from None
     except ValueError:
-        # A DECIMAL cannot hold infinity.
+        # A DECIMAL cannot hold infinity, so such numbers are compared as DOUBLE values.
         return (ValueType.DOUBLE, left, right) if are_numbers else None
-    return None if right is None else (common_type, left, right)
+    return None if converted_right is None else (common_type, converted_left, converted_right)
 
 
 def are_equal(left: Any, right: Any) -> bool:
     """Return whether `left = right`. Null is not equal to anything, not even to null.
 
     Raises:
-        UnfitValue: a time is compared with a text that begins with a date, but is not a time.
+        UnfitValue: a time is compared with a string that starts with a date, but is not a valid timestamp.
     """
     if type(left) is type(right) is str:
         return bool(left == right)
     if type(left) in _WHOLE_NUMBERS and type(right) in _WHOLE_NUMBERS:
         return bool(left == right)
     if get_type(right) is ValueType.DOCUMENT and get_type(left) is not ValueType.DOCUMENT:
-        # A row of a subquery stands for its only column, and for each item of this column.
+        # A one-column subquery row matches if the column, or any item in the column, equals the left value.
         column = unwrap_column(right)
         if column is right:
             return False
@@ -128,9 +131,10 @@ def are_equal(left: Any, right: Any) -> bool:
 
 
 def compile_equality_test(items: Sequence[Any]) -> Callable[[Any], bool]:
-    """Return a function for `any(are_equal(value, item) for item in items)` that usually needs no loop.
+    """Return a fast equivalent of `lambda value: any(are_equal(value, item) for item in items)`.
 
-    The items have one type and one time zone. They are converted once for each type in which they are compared.
+    All items must have the same type and time zone. They are converted to a set of keys once for each type in which
+    they are compared, so a test is usually one set lookup. If a conversion fails, the test falls back to the loop.
     """
     item_type = get_type(items[0])
 
@@ -158,24 +162,27 @@ def are_same(left: Any, right: Any) -> bool:
 
 
 def compare_values(left: Any, right: Any) -> int | None:
-    """Return -1, 0 or 1, or None if the values have no order. Null has no order with any value.
+    """Return -1, 0 or 1, or None if the values are not comparable. Null is not comparable with any value.
 
     Raises:
-        UnfitValue: as `are_equal`.
+        UnfitValue: see `are_equal`.
     """
     if type(left) in _WHOLE_NUMBERS and type(right) in _WHOLE_NUMBERS:
         return int((left > right) - (left < right))
     converted = _convert_to_common_type(left, right)
-    if converted is None or converted[0] not in ORDER_KEYS:
+    if converted is None:
         return None
-    make_key = ORDER_KEYS[converted[0]]
-    left = make_key(converted[1])
-    right = make_key(converted[2])
-    return int(left > right) - int(left < right)
+    common_type, left, right = converted
+    if common_type not in ORDER_KEYS:
+        return None
+    make_key = ORDER_KEYS[common_type]
+    left_key = make_key(left)
+    right_key = make_key(right)
+    return int(left_key > right_key) - int(left_key < right_key)
 
 
 def make_sort_key(value: Any) -> tuple[Any, ...]:
-    """Return the sort key of a value for ORDER BY: null first, then booleans, numbers and times, texts, others."""
+    """Return a value's ORDER BY key. Null sorts first, then booleans, numbers and times, strings, links, the rest."""
     value_type = get_type(value)
     if value_type in _NUMBER_RANKS:
         return (2, make_number_key(value))
@@ -187,7 +194,7 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
         case ValueType.STRING:
             return (3, *_make_collation_key(value))
         case ValueType.DATE | ValueType.DATETIME:
-            # As in an index. A property for times may also hold their milliseconds, without a type.
+            # Times sort with numbers, as in an index, because a time property may also hold untyped milliseconds.
             return (2, make_number_key(to_milliseconds(value)))
         case ValueType.LINK:
             return (4, value.parts)
@@ -209,15 +216,15 @@ def is_multi_value(value: Any) -> bool:
 
 
 def list_values(value: Any) -> list[Any]:
-    """Return the items of a list or set, or the values of a map. Null has none, and any other value is its only one."""
+    """Return the items of a list or set, or the values of a map. Null gives `[]`, and any other value `[value]`."""
     if value is None:
         return []
     return list(value.values()) if get_type(value) is ValueType.MAP else list(convert(value, ValueType.LIST))
 
 
-# --- the order of texts
+# --- string collation
 
-# Letters, digits and signs that differ at the first level, in order.
+# Letters, digits and symbols that differ at the first level, in sort order.
 _PRIMARY = "_¯,;:!¡?¿/.´`^¨~·¸'\"«»()[]{}§¶©®@¤¢$€£¥*\\&#%+±÷×<=>¬|¦°µ0123456789¼½¾abcdðefghijklmnopqrstuvwxyz"
 # Characters that differ only at the second level.
 _SECONDARY = (
@@ -228,20 +235,23 @@ _EXPANSIONS = {"æ": "ae", "Æ": "AE", "œ": "oe", "Œ": "OE", "þ": "th", "Þ":
 _PRIMARY_WEIGHTS = {character: index for index, character in enumerate(_PRIMARY)}
 _SECONDARY_WEIGHTS = {character: index + 1 for index, character in enumerate(_SECONDARY)}
 _UNLISTED_WEIGHT_BASE = 1 << 10
-# A sort key has the weights of only so many letters, because weights need 24 times the memory of their text.
+# A sort key stores the weights of only the first letters, because weights take 24 times the memory of the string.
 _KEY_LETTERS = 256
 
 
 def _make_collation_key(text: str) -> tuple[Any, ...]:
-    """Return a sort key with the order of the collator. Texts that the collator treats as equal have equal keys."""
+    """Return a sort key that follows the collator. Strings that the collator treats as equal have equal keys."""
     text = unicodedata.normalize("NFD", text)
-    return tuple(islice(_iterate_weights(text, level=0), _KEY_LETTERS)), cmp_to_key(_compare_texts)(text)
+    prefix_weights = tuple(islice(_iterate_weights(text, level=0), _KEY_LETTERS))
+    tie_breaker = cmp_to_key(_compare_texts)(text)
+    return prefix_weights, tie_breaker
 
 
 def _compare_texts(left: str, right: str) -> int:
-    """Compare two texts in NFD like the collator, and weigh only as many characters as that needs."""
+    """Compare two NFD-normalized strings like the collator, computing only the weights that are needed."""
     if left == right:
         return 0
+    # Skip the common prefix, one block at a time.
     start = 0
     while left.startswith(right[start : start + _KEY_LETTERS], start) and start + _KEY_LETTERS <= len(right):
         start += _KEY_LETTERS

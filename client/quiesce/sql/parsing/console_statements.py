@@ -1,7 +1,7 @@
-"""The commands that OrientDB's console adds to SQL, with the addresses of databases.
+"""Syntax nodes for the commands that OrientDB's console adds to SQL, and the parser for database addresses.
 
-An address is `remote:HOST/NAME USER PASSWORD`, `plocal:/PATH/NAME`, or `NAME`. No part of an address is ignored
-silently. Each part is used, or refused, or reported as having no effect.
+An address is `remote:HOST/NAME USER PASSWORD`, `plocal:/PATH/NAME`, or `NAME`. No part of an address is silently
+ignored: each part is either used, rejected, or reported to the user as having no effect.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _WORD = re.compile(r"\"[^\"]*\"|'[^']*'|`[^`]*`|\S+")
 _URL = re.compile(r"([A-Za-z]+):(.*)", re.DOTALL)
 _LOCAL_SCHEMES = frozenset(("plocal", "memory", "local", "embedded", "disk"))
 _DATABASE_TYPES = frozenset(("graph", "document", "object"))
-_CREDENTIALS = "user name and password (the shell's `quiesce users login` logs in)"
+_CREDENTIALS = "user name and password (to log in, run `quiesce users login` in your shell)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,47 +40,60 @@ def parse_database_address(command: str, arguments: str) -> DatabaseAddress:
 
     Raises:
         InvalidStatement: a word is unexpected.
-        StatementNotSupported: an argument is not supported, and the command would do something else without it.
+        StatementNotSupported: an argument is not supported, and ignoring it would change what the command does.
     """
     words = [_strip_quotes(word) for word in _WORD.findall(arguments)]
     # `CONNECT ENV remote:HOST` connects to a server without opening a database.
     server_only = command == "CONNECT" and len(words) > 1 and words[0].upper() == "ENV"
     url, *rest = words[1:] if server_only else words
-    name, cluster, ignored_parts = _parse_database_url(command, url, server_only=server_only)
-    if rest[:1] and rest[0].upper() == "IF":
+    address = _parse_database_url(command, url, server_only=server_only)
+
+    if rest and rest[0].upper() == "IF":
         raise StatementNotSupported(what=f"{command} … {' '.join(rest).upper()}", instead="")
     for word in rest:
         if word.startswith("-"):
             raise StatementNotSupported(what=f"{command} with {word.partition('=')[0]}", instead="")
         if word.upper().startswith("USERS"):
             raise StatementNotSupported(
-                what=f"{command} … USERS", instead=": the shell's `quiesce users` creates users"
+                what=f"{command} … USERS", instead=": create users with `quiesce users` in your shell"
             )
-    return DatabaseAddress(name, cluster, (*ignored_parts, *_describe_ignored_arguments(command, rest)))
+
+    ignored_parts = (*address.ignored_parts, *_describe_ignored_arguments(command, rest))
+    return DatabaseAddress(address.name, address.cluster, ignored_parts)
 
 
-def _parse_database_url(command: str, url: str, *, server_only: bool) -> tuple[str, str, list[str]]:
-    """Return the name of the database, its cluster, and the parts of the URL that have no effect."""
+def _parse_database_url(command: str, url: str, *, server_only: bool) -> DatabaseAddress:
+    """Parse `NAME`, `remote:HOST/NAME`, or a local URL such as `plocal:/PATH/NAME`.
+
+    Only CREATE DATABASE accepts a local URL, and it ignores the path. With `server_only`, the URL must be
+    `remote:HOST`, without a database name.
+    """
     match = _URL.fullmatch(url)
     if match is None and not server_only:
-        return url, "", []
-    scheme, location = (match[1].lower(), match[2]) if match else ("", url)
+        return DatabaseAddress(url)
+    scheme = match[1].lower() if match else ""
+    location = match[2] if match else url
+
     if scheme in _LOCAL_SCHEMES and not server_only:
         if command != "CREATE DATABASE":
-            # The last part of the path could be the name of another database in the cluster.
+            # Ignoring the path is unsafe here, because an unrelated database in the cluster could have the same name.
             raise StatementNotSupported(
                 what=f"{command} {scheme}:",
-                instead=": databases are in a cluster, not in a local directory. Use a NAME or remote:HOST/NAME",
+                instead=": databases are stored in the cluster, not in a local directory. Use NAME or remote:HOST/NAME",
             )
         path, _, name = location.rstrip("/").rpartition("/")
         ignored_part = f"{scheme}:{path}" if path else f"{scheme}:"
-        return name, "", [f"`{ignored_part}` (the cluster stores its databases on the disks of its nodes)"]
+        description = f"`{ignored_part}` (databases are stored on the cluster's nodes)"
+        return DatabaseAddress(name, ignored_parts=(description,))
+
     hosts, _, name = location.removeprefix("//").partition("/")
     name = name.rstrip("/")
-    if scheme != "remote" or not hosts or bool(name) is server_only or re.search(r"[/?]", name):
+    is_name_valid = not name if server_only else bool(re.fullmatch(r"[^/?]+", name))
+    if scheme != "remote" or not hosts or not is_name_valid:
         expected = "remote:HOST" if server_only else "NAME or remote:HOST/NAME"
         raise InvalidStatement(line=1, column=1, found=url, expected=expected)
-    return name, ",".join(map(_add_default_port, re.split("[;,]", hosts))), []
+    addresses = map(_add_default_port, re.split("[;,]", hosts))
+    return DatabaseAddress(name, cluster=",".join(addresses))
 
 
 def _add_default_port(host: str) -> str:
@@ -88,7 +101,7 @@ def _add_default_port(host: str) -> str:
 
 
 def _describe_ignored_arguments(command: str, words: list[str]) -> list[str]:
-    """Return the words after the URL without effect: user, password, and the storage and type of a new database."""
+    """Describe the ignored arguments after the URL: the credentials, and a new database's storage type and type."""
     ignored_parts = []
     if words and not (command == "CREATE DATABASE" and words[0].lower() in _LOCAL_SCHEMES):
         ignored_parts = [_CREDENTIALS]
@@ -98,7 +111,7 @@ def _describe_ignored_arguments(command: str, words: list[str]) -> list[str]:
             if words and words[0].lower() in allowed_words:
                 ignored_parts.append(f"{text} `{words.pop(0)}`")
     if words:
-        raise InvalidStatement(line=1, column=1, found=words[0], expected="the end")
+        raise InvalidStatement(line=1, column=1, found=words[0], expected="the end of the statement")
     return ignored_parts
 
 

@@ -1,4 +1,7 @@
-"""The parameters of a statement: `:name` and `?`, as in OrientDB. Their values become literals, never text to parse."""
+"""Binds values to the `:name` and `?` placeholders of a statement, as in OrientDB.
+
+Values become literal nodes in the syntax tree. They are never parsed as SQL, which rules out SQL injection.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,12 @@ from quiesce.sql.syntax import Expression, ListLiteral, Literal
 
 _SCALAR_TYPES = (bool, int, float, bytes, Decimal, date, str)
 _INTEGER_BOUND = 10**4_000
-# Collections whose class is the type of a field.
+# Collection classes that determine a field's stored type, so copies must preserve them.
 _COLLECTIONS = (Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet)
 
 
 class Parameters:
-    """The values for the parameters of one statement."""
+    """The parameter values of one statement or script."""
 
     def __init__(self, values: Sequence[Any] = (), named: Mapping[str, Any] | None = None) -> None:
         self._values = values
@@ -32,7 +35,7 @@ class Parameters:
         """Return the value of `:name`.
 
         Raises:
-            WrongParameters: there is no such value, or it has no type of OrientDB.
+            WrongParameters: no value was supplied, or its type cannot be stored in a record.
         """
         if name not in self._named:
             raise reasons.wrong_parameters(detail=f"`:{name}` has no value")
@@ -43,7 +46,7 @@ class Parameters:
         """Return the value of the next `?`.
 
         Raises:
-            WrongParameters: there are more `?` than values, or the value has no type of OrientDB.
+            WrongParameters: there are more `?` than values, or the value's type cannot be stored in a record.
         """
         self._positional_count += 1
         if self._positional_count > len(self._values):
@@ -54,34 +57,35 @@ class Parameters:
         """Check that the statement has used all values.
 
         Raises:
-            WrongParameters: it has not. This is most likely a misspelt name, or a parameter in quotes.
+            WrongParameters: a value is unused, most likely because a placeholder is misspelled or inside quotes.
         """
         unused = [f"`:{name}`" for name in self._named if name not in self._used]
         if unused:
             raise reasons.wrong_parameters(detail=f"the statement does not contain {', '.join(unused)}")
         if self._positional_count < len(self._values):
             raise reasons.wrong_parameters(
-                detail=f"{len(self._values)} values were given for {self._positional_count} `?`"
+                detail=f"{len(self._values)} values were given for {self._positional_count} `?` placeholders"
             )
 
 
 def _to_literal(parameter: str, value: Any) -> Expression:
     value = normalize_value(value)
     if type(value) in (list, tuple):
-        # An index can look up the items of a list.
+        # Use a ListLiteral, so that the planner can look up each item in an index.
         return ListLiteral(tuple(Literal(_normalize_value(parameter, item), parameter) for item in value))
     return Literal(_normalize_value(parameter, value), parameter)
 
 
 def _normalize_value(parameter: str, value: Any) -> Any:
-    """Return a copy of a value in which records are replaced by their ids."""
+    """Validate a parameter value recursively, and return a copy in which records are replaced by their ids."""
     value = normalize_value(value)
     if isinstance(value, datetime) and value.tzinfo is None:
         raise reasons.wrong_parameters(detail=f"`{parameter}` is a datetime without a time zone; {NAIVE_TIME_REMEDY}")
     if isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
-        raise reasons.wrong_parameters(detail=f"`{parameter}` has more than 4,000 digits, which a record cannot hold")
+        raise reasons.wrong_parameters(detail=f"`{parameter}` has more than 4,000 digits, which is too large to store")
     if value is None or isinstance(value, _SCALAR_TYPES):
         return value
+
     field_type: Any = type(value) if isinstance(value, _COLLECTIONS) else None
     if isinstance(value, dict):
         return (field_type or dict)(
@@ -91,5 +95,5 @@ def _normalize_value(parameter: str, value: Any) -> Any:
         builtin_type = set if isinstance(value, set | frozenset) else list
         return (field_type or builtin_type)(_normalize_value(parameter, item) for item in value)
     raise reasons.wrong_parameters(
-        detail=f"`{parameter}` is of type {type(value).__name__}, which a record cannot hold"
+        detail=f"`{parameter}` is of type {type(value).__name__}, which cannot be stored in a record"
     )

@@ -1,4 +1,8 @@
-"""Parses the text of a statement into its syntax tree, and splits scripts into statements."""
+"""Parses statements into syntax trees, and splits scripts into statements.
+
+lark does the parsing, from grammar.lark. This module translates lark's errors into short messages for users, and
+distinguishes syntax errors from OrientDB features that Quiesce does not support.
+"""
 
 from __future__ import annotations
 
@@ -21,39 +25,41 @@ from quiesce.sql.syntax import ControlStatement, Explain, RecordStatement, Selec
 
 Statement: TypeAlias = Select | Explain | RecordStatement | ControlStatement | SchemaStatement | ConsoleStatement
 
-# Maximum length of a statement. A longer text is most likely data that was pasted by mistake.
+# Maximum length of a statement. Anything longer is most likely data that was pasted by mistake.
 MAX_STATEMENT_CHARACTERS = 1 << 20
-# Longer texts contain their data, so they do not repeat.
+# Longer statements usually contain inline data, so they are unlikely to be repeated.
 _MAX_CACHED_CHARACTERS = 2_000
 
-# Statements of OrientDB that Quiesce does not support, by their first words, with the alternative.
+_USERS_HINT = "manage users with `quiesce users` in your shell"
+_FREEZE_HINT = "Quiesce takes backups without freezing the database"
+# Unsupported OrientDB statements, by their leading keywords, each with a hint if there is an alternative.
 _UNSUPPORTED_STATEMENTS = {
-    "MATCH": "SELECT with out(), in() and both() goes along edges",
-    "FIND": "SELECT FROM [#1:2, #1:3] reads records by their ids",
-    "PROFILE": "EXPLAIN shows how a query is answered",
+    "MATCH": "use SELECT with out(), in() and both() to follow edges",
+    "FIND": "use SELECT FROM [#1:2, #1:3] to read records by id",
+    "PROFILE": "use EXPLAIN to see the query plan",
     "MOVE VERTEX": "",
     "CREATE FUNCTION": "",
     "CREATE SEQUENCE": "",
     "CREATE LINK": "",
-    "CREATE USER": "the shell's `quiesce users` manages users",
-    "CREATE ROLE": "the shell's `quiesce users` manages users",
-    "DROP USER": "the shell's `quiesce users` manages users",
-    "GRANT": "the shell's `quiesce users` manages users",
-    "REVOKE": "the shell's `quiesce users` manages users",
+    "CREATE USER": _USERS_HINT,
+    "CREATE ROLE": _USERS_HINT,
+    "DROP USER": _USERS_HINT,
+    "GRANT": _USERS_HINT,
+    "REVOKE": _USERS_HINT,
     "REBUILD INDEX": "indexes are always up to date",
     "OPTIMIZE": "",
-    "REPAIR": "CHECK DATABASE examines the records; for a node, see the shell's `quiesce nodes check --help`",
-    "COMPARE": "quiesce_core.orientdb.compare_exports compares two exports",
-    "FREEZE": "a backup needs no freeze here",
-    "RELEASE": "a backup needs no freeze here",
-    "HA": "the shell's `quiesce nodes` shows the nodes",
+    "REPAIR": "use CHECK DATABASE to check the records. To check a node, see `quiesce nodes check --help`",
+    "COMPARE": "use quiesce_core.orientdb.compare_exports to compare two exports",
+    "FREEZE": _FREEZE_HINT,
+    "RELEASE": _FREEZE_HINT,
+    "HA": "run `quiesce nodes` in your shell to see the nodes",
     "IF": "",
     "FOREACH": "",
     "WHILE": "",
     "JS": "",
     "CONFIG": "",
     "ALTER DATABASE": "",
-    "LOAD SCRIPT": "give the file of the script to `quiesce console`",
+    "LOAD SCRIPT": "pass the script file to `quiesce console` instead",
     "LIVE": "",
 }
 # Unsupported clauses, which can occur anywhere in a statement.
@@ -61,40 +67,57 @@ _UNSUPPORTED_CLAUSES = frozenset(
     ("FETCHPLAN", "TIMEOUT", "LOCK", "PARALLEL", "NOCACHE", "RETRY", "PUT", "ADD", "ENGINE", "BATCH", "WHILE",
      "MAXDEPTH", "STRATEGY", "COLLATE", "RUNTIME", "BLOB", "CLUSTERS", "EDGE",)
 )  # fmt: skip
+# The maximum number of alternatives that a syntax error lists.
+_MAX_ALTERNATIVES = 5
+# Tokens that a syntax error summarizes as "an expression" or "an operator".
+_EXPRESSION_TOKENS = frozenset(
+    ("NAME", "ATTRIBUTE", "RID", "INTEGER", "STRING", "NULL", "TRUE", "FALSE", "LPAR", "LSQB", "LBRACE")
+)
+_OPERATOR_TOKENS = frozenset(
+    ("COMPARATOR", "WORD_COMPARATOR", "EQUAL", "IN", "IS", "NOT", "BETWEEN", "CONCAT", "STAR", "SLASH",
+     "PERCENT", "DOT", "LPAR", "LSQB")
+)  # fmt: skip
+# Less common variants and prefixes of other tokens, which a syntax error never lists.
+_UNLISTED_TOKENS = frozenset(("QUOTED", "DECIMAL", "PARAMETER", "QMARK", "CLASS_REF", "METADATA_REF", "ASSIGN", "SIGN"))
+# The tokens that a syntax error lists first, in this order. All others follow alphabetically.
+_PREFERRED_TOKENS = (
+    "EXPRESSION", "NAME", "RID", "RPAR", "RSQB", "RBRACE", "SELECT", "INSERT", "UPDATE", "DELETE", "CREATE", "FROM",
+    "WHERE", "COMMA", "OPERATOR", "$END", "AND", "ORDER", "LIMIT", "CLASS", "PROPERTY", "INDEX", "VERTEX", "EDGE",
+    "SET", "STRING", "INTEGER",
+)  # fmt: skip
+# How a syntax error describes each token. A keyword that is not listed here is shown as it is.
 _TOKEN_DESCRIPTIONS = {
+    "EXPRESSION": "an expression",
+    "OPERATOR": "an operator",
     "NAME": "a name",
-    "QUOTED": "",
     "RID": "a record id",
     "INTEGER": "a number",
-    "DECIMAL": "",
-    "STRING": "a text in quotes",
-    "PARAMETER": "",
+    "STRING": "a quoted string",
     "VARIABLE": "a variable",
-    "QMARK": "",
-    "ATTRIBUTE": "@rid, @class or @version",
-    "REST": "the rest of the command",
-    "CLASS_REF": "",
+    "ATTRIBUTE": "an attribute such as @rid",
+    "REST": "an argument",
     "CLUSTER_REF": "cluster:NAME",
     "INDEX_REF": "index:NAME",
-    "METADATA_REF": "",
-    "COMPARATOR": "a comparison",
-    "WORD_COMPARATOR": "LIKE, CONTAINS or the like",
-    "SIGN": "+ or -",
-    "CONCAT": "",
-    "SLASH": "/",
-    "PERCENT": "",
-    "STAR": "*",
     "LISTED": "DATABASES, CLASSES, CLUSTERS or INDEXES",
     "ASCENDING": "ASC",
     "DESCENDING": "DESC",
     "BY_KEY": "KEY",
     "BY_VALUE": "VALUE",
-    "ASSIGN": "",
-    "$END": "the end",
+    "GROUP": "GROUP BY",
+    "ORDER": "ORDER BY",
+    "STAR": "`*`",
+    "LPAR": "`(`",
+    "RPAR": "`)`",
+    "LSQB": "`[`",
+    "RSQB": "`]`",
+    "LBRACE": "`{`",
+    "RBRACE": "`}`",
+    "COMMA": "a comma",
+    "DOT": "`.`",
+    "EQUAL": "`=`",
+    "COLON": "`:`",
+    "$END": "the end of the statement",
 }
-_PUNCTUATION = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{", "RBRACE": "}", "COMMA": ",",
-    "DOT": ".",
-          "EQUAL": "=", "COLON": ":"}  # fmt: skip
 # The placeholders of psycopg and other DB-API drivers.
 _FORMAT_PLACEHOLDER = re.compile(r"%(\([A-Za-z0-9_]+\))?s")
 _WORD = re.compile(r"\w+|\S")
@@ -103,7 +126,7 @@ _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)
 
 @lru_cache(maxsize=256)
 def _parse_with_cache(text: str) -> ParseTree:
-    """Parse a statement. Programs repeat the same few texts with other parameters, so the results are kept."""
+    """Parse a statement, with caching because programs repeat the same few statements with different parameters."""
     return get_parser().parse(text)
 
 
@@ -112,13 +135,13 @@ def parse_statement(text: str, *, line: int = 1, column: int = 1, parameters: Pa
 
     Args:
         text: the statement.
-        line: line in the script at which the statement begins, from 1. Errors report positions in the script.
-        column: column in that line, from 1.
-        parameters: the values for the parameters in the statement.
+        line: the 1-based line at which the statement starts in its script, so that errors report script positions.
+        column: the 1-based column within that line.
+        parameters: the values for the statement's placeholders.
 
     Raises:
         WrongParameters: a parameter has no value, or a value has no parameter.
-        InvalidStatement: the syntax is invalid. The error names the position and what is expected there.
+        InvalidStatement: the syntax is invalid. The error reports the position and what was expected there.
         StatementNotSupported: the statement is valid in OrientDB, but Quiesce does not support it.
     """
     parameters = parameters or Parameters()
@@ -128,7 +151,7 @@ def parse_statement(text: str, *, line: int = 1, column: int = 1, parameters: Pa
 
 
 def parse_script(script: str, parameters: Parameters | None = None) -> list[Statement]:
-    """Return the statements of a script. They share the parameters. The errors are those of `parse_statement`."""
+    """Parse all statements of a script, which share the parameters. Raises the same errors as `parse_statement`."""
     parameters = parameters or Parameters()
     statements = [
         _parse_with_parameters(piece.text, piece.line, piece.column, parameters) for piece in split_script(script)
@@ -138,20 +161,20 @@ def parse_script(script: str, parameters: Parameters | None = None) -> list[Stat
 
 
 def is_script(text: str) -> bool:
-    """Return whether a text begins with BEGIN or LET.
+    """Return whether the text is a script, which means that it starts with BEGIN or LET.
 
-    Other texts are one statement. So a value that a program has pasted into such a text cannot add a statement.
+    Anything else is treated as a single statement, so an interpolated value cannot inject a second statement.
     """
-    first_token = next(
-        (token[0] for token in _SCRIPT_TOKEN.finditer(text) if not token["comment"] and token[0].strip()), ""
-    )
-    return _extract_first_word(first_token).upper() in ("BEGIN", "LET")
+    for token in _SCRIPT_TOKEN.finditer(text):
+        if not token["comment"] and token[0].strip():
+            return _extract_first_word(token[0]).upper() in ("BEGIN", "LET")
+    return False
 
 
 def _parse_with_parameters(text: str, line: int, column: int, parameters: Parameters) -> Statement:
     if len(text) > MAX_STATEMENT_CHARACTERS:
         raise InvalidStatement(
-            line=1, column=1, found=f"{len(text)} characters", expected=f"{MAX_STATEMENT_CHARACTERS} at most"
+            line=1, column=1, found=f"{len(text)} characters", expected=f"at most {MAX_STATEMENT_CHARACTERS}"
         )
     try:
         tree = _parse_with_cache(text) if len(text) <= _MAX_CACHED_CHARACTERS else get_parser().parse(text)
@@ -162,28 +185,38 @@ def _parse_with_parameters(text: str, line: int, column: int, parameters: Parame
 
 
 def is_incomplete_statement(text: str) -> bool:
-    """Return whether the text is the beginning of a statement: it has no error, but it ends too early."""
+    """Return whether the text is valid so far, but needs more input to form a complete statement."""
     try:
         get_parser().parse(text)
     except UnexpectedInput as error:
         if isinstance(error, UnexpectedToken) and error.token.type == "$END":
             return bool(_COMMENT.sub("", text))
-        # An unclosed text, name or comment.
+        # An unterminated string, quoted name or comment.
         rest = text[error.pos_in_stream or 0 :]
         return rest[:1] in ("'", '"', "`") or rest[:2] == "/*"
     return False
 
 
 def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, first_column: int) -> QuiesceError:
+    """Convert a lark error to StatementNotSupported for a known OrientDB feature, or else to InvalidStatement.
+
+    `first_line` and `first_column` are where the statement starts in its script, and offset the reported position.
+    """
     unsupported = _detect_unsupported_statement(text)
     if unsupported is not None:
         return unsupported
+
     if isinstance(error, UnexpectedToken):
         token: Token = error.token
-        # The token can be the whole rest of the line. Report only its first word.
-        unexpected = "the end" if token.type == "$END" else _extract_first_word(str(token))
         allowed = error.accepts or error.expected
-        line, column = (error.line, error.column) if token.type != "$END" else _find_end_position(text)
+        if token.type == "$END":
+            unexpected = "the end"
+            line, column = _find_end_position(text)
+        else:
+            # The token can be the whole rest of the line. Report only its first word.
+            unexpected = _extract_first_word(str(token))
+            line = error.line
+            column = error.column
     elif isinstance(error, UnexpectedCharacters):
         unexpected = text[error.pos_in_stream or 0 :][:1]
         allowed = error.allowed or set()
@@ -193,12 +226,14 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
         unexpected = "the end"
         allowed = set(error.expected) if isinstance(error, UnexpectedEOF) else set()
         line, column = _find_end_position(text)
+
     if unexpected.upper() in _UNSUPPORTED_CLAUSES:
         return StatementNotSupported(what=unexpected.upper(), instead="")
-    expected = _format_expected_tokens(allowed)
+    expected = _format_expected_tokens(allowed, unexpected)
     if placeholder := _FORMAT_PLACEHOLDER.match(text, error.pos_in_stream or 0):
         unexpected = placeholder[0]
-        expected = "`?` or `:name` as the placeholder of a parameter"
+        expected = "`?` or `:name` as a parameter placeholder"
+
     if line == 1:
         column += first_column - 1
     line += first_line - 1
@@ -224,25 +259,42 @@ def _find_end_position(text: str) -> tuple[int, int]:
     return len(lines), len(lines[-1]) + 1
 
 
-def _format_expected_tokens(allowed: set[str]) -> str:
-    """Return the allowed tokens in words. Keywords come last."""
-    descriptions = [
-        description
-        for name, description in (_TOKEN_DESCRIPTIONS | _PUNCTUATION).items()
-        if name in allowed and description
-    ]
-    keywords = sorted(
-        name
-        for name in allowed
-        if name not in _TOKEN_DESCRIPTIONS and name not in _PUNCTUATION and not name.startswith("_")
-    )
-    choices = [*descriptions, *keywords]
-    if not choices:
+def _format_expected_tokens(allowed: set[str], unexpected: str) -> str:
+    """Describe the most useful of the `allowed` tokens, of which there can be dozens.
+
+    Tokens that start like the `unexpected` word come first, because that word may be a misspelled keyword.
+    """
+
+    def describe(token: str) -> str:
+        return _TOKEN_DESCRIPTIONS.get(token, token)
+
+    tokens = _summarize_tokens(allowed)
+    ranked = [token for token in _PREFERRED_TOKENS if token in tokens] + sorted(tokens.difference(_PREFERRED_TOKENS))
+    prefix = unexpected[:2].upper()
+    ranked.sort(key=lambda token: describe(token)[:2] != prefix)
+
+    shown = ranked[:_MAX_ALTERNATIVES]
+    # "… or the end of the statement" reads best at the end of the list.
+    shown.sort(key=lambda name: name == "$END")
+    if not shown:
         return "something else"
-    return choices[0] if len(choices) == 1 else f"{', '.join(choices[:-1])} or {choices[-1]}"
+    *others, last = map(describe, shown)
+    alternatives = f"{', '.join(others)} or {last}" if others else last
+    return alternatives if len(shown) == len(ranked) else f"{alternatives} (among others)"
 
 
-# First words of statements. A line that begins with one of them can end the statement above it.
+def _summarize_tokens(allowed: set[str]) -> set[str]:
+    """Drop tokens that are not worth listing, and collapse groups into the pseudo-tokens EXPRESSION and OPERATOR."""
+    tokens = {token for token in allowed - _UNLISTED_TOKENS if not token.startswith("_")}
+    if tokens >= _EXPRESSION_TOKENS:
+        return (tokens - _EXPRESSION_TOKENS - {"NOT"}) | {"EXPRESSION"}
+    # `||` is allowed after any operand, and nowhere else.
+    if "CONCAT" in tokens:
+        return (tokens - _OPERATOR_TOKENS) | {"OPERATOR"}
+    return tokens
+
+
+# Keywords that start a statement. A line that begins with one of them can terminate the previous statement.
 STATEMENT_KEYWORDS = frozenset(
     ("ALTER", "BACKUP", "BROWSE", "CHECK", "CLASSES", "CLUSTERS", "CONNECT", "CREATE", "DATABASES", "DELETE",
      "DISCONNECT", "DISPLAY", "DROP", "EXIT", "EXPLAIN", "EXPORT", "GET", "HELP", "IMPORT", "INDEXES", "INFO", "INSERT",
@@ -259,16 +311,16 @@ _SCRIPT_TOKEN = re.compile(
 _HOST = re.compile(r"\s*(?:CONNECT|CREATE\s+DATABASE|DROP\s+DATABASE)\s+remote:[^\s/]+", re.IGNORECASE)
 _HOSTS = re.compile(r"[^\s/;]+(?:;[^\s/;]+)*/")
 _FIRST_WORD = re.compile(r"\s*([A-Za-z]+)")
-# OrientDB's clause of INSERT, UPDATE and DELETE. It belongs to the line above.
+# The RETURN clause of INSERT, UPDATE and DELETE. Unlike a RETURN statement, it continues the previous line.
 _RETURN_CLAUSE = re.compile(r"\s*RETURN\s+(?:BEFORE\b|AFTER\b|COUNT\b|@)", re.IGNORECASE)
 _LET_CLAUSE = re.compile(r"\s*LET\s+\$", re.IGNORECASE)
-# Number of characters after a line end that are searched for the first word of the next statement.
+# How far to look past a line break for the first word of the next statement.
 _LOOKAHEAD_CHARACTERS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class ScriptStatement:
-    """A statement of a script, with the line and column of its beginning, from 1."""
+    """One statement of a script, with the 1-based line and column at which it starts."""
 
     text: str
     line: int = 1
@@ -276,31 +328,36 @@ class ScriptStatement:
 
 
 def split_script(script: str) -> Iterator[ScriptStatement]:
-    """Yield the statements of a script.
+    """Split a script into statements, and yield each with its position.
 
-    A semicolon ends a statement. As in OrientDB's console, the end of a line also ends it, if the statement is complete
-    and the next line begins with the first word of a statement. Comments are `--` to the end of the line, `/* */`, and
-    lines that begin with # or //.
+    A semicolon terminates a statement. As in OrientDB's console, so does a line break, if the statement is complete
+    and the next line starts with a statement keyword. Comments are `--` to the end of the line, `/* */`, and lines
+    that start with # or //.
     """
-    text: list[str] = []
+    parts: list[str] = []
     line = 1
     column = 1
     for token in _SCRIPT_TOKEN.finditer(script):
-        if token["end"] is not None and _HOST.fullmatch("".join(text)) and _HOSTS.match(script, token.end()):
-            text.append(token[0])
-        elif token["end"] is not None or (
-            token["line"] is not None
-            and _ends_at_line_break(text, script[token.end() : token.end() + _LOOKAHEAD_CHARACTERS])
-        ):
-            yield from _trim_statement("".join(text), line, column)
-            line, column = _advance_position("".join(text) + token[0], line, column)
-            text = []
+        ends_statement = False
+        if token["end"] is not None:
+            # The semicolon in a URL such as `remote:host1;host2/db` does not end the statement.
+            separates_hosts = _HOST.fullmatch("".join(parts)) and _HOSTS.match(script, token.end())
+            ends_statement = not separates_hosts
+        elif token["line"] is not None:
+            lookahead = script[token.end() : token.end() + _LOOKAHEAD_CHARACTERS]
+            ends_statement = _ends_at_line_break(parts, lookahead)
+
+        if ends_statement:
+            text = "".join(parts)
+            yield from _trim_statement(text, line, column)
+            line, column = _advance_position(text + token[0], line, column)
+            parts = []
         elif token["comment"] is not None:
-            # Replace the comment with spaces, so that positions in the text stay correct.
-            text.append(re.sub(r"[^\n]", " ", token[0]))
+            # Replace the comment with spaces, so that error positions stay correct.
+            parts.append(re.sub(r"[^\n]", " ", token[0]))
         else:
-            text.append(token[0])
-    yield from _trim_statement("".join(text), line, column)
+            parts.append(token[0])
+    yield from _trim_statement("".join(parts), line, column)
 
 
 def _ends_at_line_break(parts: list[str], rest: str) -> bool:
@@ -314,16 +371,19 @@ def _ends_at_line_break(parts: list[str], rest: str) -> bool:
 
 
 def _accepts_let_clause(text: str) -> bool:
-    """Return whether a text is a query that LET can continue. After the LET of a script, another one follows."""
+    """Return whether a following LET would be a clause of this query. After a LET statement, it starts a new one."""
     return _extract_first_word(text).upper() in ("SELECT", "EXPLAIN") and is_incomplete_statement(f"{text} LET")
 
 
 def _advance_position(text: str, line: int, column: int) -> tuple[int, int]:
-    """Return the line and column after a text that begins at the given line and column."""
-    lines = text.count("\n")
-    return line + lines, len(text) - text.rfind("\n") if lines else column + len(text)
+    """Return the line and column just past `text`, given the position at which it starts."""
+    line_breaks = text.count("\n")
+    if not line_breaks:
+        return line, column + len(text)
+    return line + line_breaks, len(text) - text.rfind("\n")
 
 
 def _trim_statement(text: str, line: int, column: int) -> Iterator[ScriptStatement]:
     if text.strip():
-        yield ScriptStatement(text.strip(), *_advance_position(text[: len(text) - len(text.lstrip())], line, column))
+        leading_whitespace = text[: len(text) - len(text.lstrip())]
+        yield ScriptStatement(text.strip(), *_advance_position(leading_whitespace, line, column))

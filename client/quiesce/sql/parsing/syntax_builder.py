@@ -57,23 +57,23 @@ Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign for sign in "\\/'\"`"}
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
-# More rows than any query has. SKIP and LIMIT together must fit into 63 bits.
+# More rows than any query can return, but small enough that SKIP + LIMIT fits in 63 bits.
 _MAX_ROW_COUNT = 1 << 61
-# All later steps walk the tree by recursion, and must stay below Python's limit.
+# All later stages walk the tree recursively, and must stay below Python's recursion limit.
 _MAX_SYNTAX_DEPTH = 150
 _ATTRIBUTES = ("@rid", "@class", "@version", "@this")
 
 
 @dataclass(frozen=True, slots=True)
 class Clause:
-    """An optional part of a statement: the name and the value of a field of the statement."""
+    """An optional part of a statement. It becomes a keyword argument of the statement's syntax node."""
 
     field: str
     value: Any
 
 
 def _make_flag_clause_rule(field: str, value: Any = True) -> Callable[..., Clause]:
-    """Return a method for a clause. The clause has a fixed value, because it consists of keywords only."""
+    """Return a rule method for a clause that consists only of keywords, and therefore has a fixed value."""
     return lambda _: Clause(field, value)
 
 
@@ -88,7 +88,7 @@ def _make_list_clause_rule(field: str) -> Callable[..., Clause]:
 
 
 def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
-    """Build a statement from its parts. Clauses are identified by their names, other parts by their positions."""
+    """Build a syntax node. `Clause` children become keyword arguments, and all others positional arguments."""
     named: dict[str, Any] = {}
     for child in children:
         if isinstance(child, Clause):
@@ -100,7 +100,7 @@ def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
 
 
 def _make_statement_rule(node_type: Callable[..., Node], *leading_fields: Any) -> Callable[..., Node]:
-    """Return a method that builds a statement. `leading_fields` are first fields that do not come from the text."""
+    """Return a rule method that builds a statement. `leading_fields` are fixed arguments that precede the children."""
     return lambda _, *children: _build_node(node_type, *leading_fields, *children)
 
 
@@ -127,23 +127,25 @@ def _make_info_rule(subject: str) -> Callable[..., ShowInfo]:
 
 
 def _unquote_string(text: str) -> str:
-    """Return the value of a quoted text, without quotes and escapes."""
+    """Return the value of a string literal: strip the quotes, and decode the escape sequences."""
 
     def decode_escape(match: re.Match[str]) -> str:
         escape = match[1]
-        if len(escape) == 5:
+        if len(escape) == 5:  # \uXXXX
             return chr(int(escape[1:], 16))
         if escape not in _ESCAPES:
-            # Without the backslash, a regular expression would silently match other texts.
-            raise InvalidStatement(line=1, column=1, found=match[0], expected="two backslashes for one in a text")
+            # Dropping the backslash would silently change the meaning of a regular expression.
+            raise InvalidStatement(
+                line=1, column=1, found=match[0], expected="a valid escape sequence (write a backslash as `\\\\`)"
+            )
         return _ESCAPES[escape]
 
     unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
-    # JSON writes a character above U+FFFF as two escapes.
+    # As in JSON, a character above U+FFFF is written as two escapes. The UTF-16 round trip joins these pairs.
     try:
         return unescaped if unescaped.isascii() else unescaped.encode("utf-16", "surrogatepass").decode("utf-16")
     except UnicodeDecodeError:
-        raise UnfitValue(detail="a text holds half of a surrogate pair, which is no character") from None
+        raise UnfitValue(detail="a string is not valid Unicode: it contains half of a surrogate pair") from None
 
 
 def _parse_integer(text: str) -> int:
@@ -154,29 +156,31 @@ def _parse_integer(text: str) -> int:
     try:
         value = int(text.rstrip("lL"), 8 if text[0] == "0" else 10)
     except ValueError:
-        raise UnfitValue(detail=f"`{text[:100]}` is too long for a number, or begins with 0 and is not octal") from None
+        raise UnfitValue(
+            detail=f"invalid number `{text[:100]}`: it is either too long, or starts with 0 and is not octal"
+        ) from None
     return Long(value) if text[-1] in "lL" or value >= 1 << 31 else value
 
 
 def _parse_row_count(number: Token | syntax.Expression) -> int:
-    """Return the number of SKIP or LIMIT."""
+    """Parse a count, such as the argument of SKIP or LIMIT, from a number token or a bound parameter."""
     if isinstance(number, Token):
         return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
     if not isinstance(number, syntax.Literal) or type(number.value) is not int:
-        raise reasons.wrong_parameters(detail="SKIP and LIMIT take a whole number")
+        raise reasons.wrong_parameters(detail="the values for SKIP and LIMIT must be integers")
     return min(number.value, _MAX_ROW_COUNT)
 
 
 def _parse_cluster_id(number: Token) -> int:
     if (cluster_id := int(_parse_integer(number))) > MAX_CLUSTER_ID:
-        raise UnfitValue(detail=f"`{number[:100]}` is not the id of a record cluster: the largest is {MAX_CLUSTER_ID}")
+        raise UnfitValue(detail=f"record cluster id `{number[:100]}` is out of range: the maximum is {MAX_CLUSTER_ID}")
     return cluster_id
 
 
 def _parse_float(text: str) -> float:
-    """Parse a number with a fraction.
+    """Parse a floating-point literal.
 
-    As in OrientDB it is a FLOAT if that prints the same digits, and otherwise a DOUBLE. A suffix `f` or `d` decides.
+    As in OrientDB, it is a FLOAT if that loses no digits, and otherwise a DOUBLE. An `f` or `d` suffix forces the type.
     """
     double = parse_double(text.rstrip("fFdD"))
     single = to_float32(double)
@@ -190,7 +194,7 @@ def _parse_float(text: str) -> float:
 def _check_attribute(token: Token) -> str:
     name = to_lower_case(token)
     if name not in _ATTRIBUTES:
-        raise StatementNotSupported(what=f"The attribute {name}", instead=f": there are {', '.join(_ATTRIBUTES)}")
+        raise StatementNotSupported(what=f"The attribute {name}", instead=f": use one of {', '.join(_ATTRIBUTES)}")
     return name
 
 
@@ -201,11 +205,11 @@ def _build_subscript(_: Any, base: syntax.Expression, key: syntax.Expression) ->
 
 
 def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: int = 0) -> Any:
-    """Return the syntax tree for a part of the parse tree. Children come first, from left to right.
+    """Convert a parse tree to a syntax tree, bottom-up and from left to right.
 
-    This does the same as lark's Transformer, in half the time.
+    This is equivalent to lark's Transformer, but twice as fast.
     """
-    # Each expression is an OR of ANDs, mostly with one operand.
+    # The grammar wraps every expression in an OR and an AND node. Skip them if they have only one operand.
     while not isinstance(node, Token) and len(node.children) == 1 and node.data in ("or_", "and_"):
         node = node.children[0]
     if isinstance(node, Token):
@@ -216,7 +220,7 @@ def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: in
 
 
 class SyntaxBuilder:
-    """The methods that `build_syntax_tree` calls: each takes the children of its rule."""
+    """The rule methods that `build_syntax_tree` calls. Each receives the converted children of its grammar rule."""
 
     def __init__(self, parameters: Parameters) -> None:
         self._parameters = parameters
@@ -256,7 +260,9 @@ class SyntaxBuilder:
 
     def query_variable(self, name: str, expression: syntax.Expression) -> syntax.QueryVariable:
         if not name.startswith("$") or to_lower_case(name) in syntax.BUILTIN_VARIABLES:
-            raise InvalidStatement(line=1, column=1, found=name, expected="a new name that begins with $ after LET")
+            raise InvalidStatement(
+                line=1, column=1, found=name, expected="a variable name that begins with $ and is not built in"
+            )
         return syntax.QueryVariable(name, expression)
 
     steps = _collect_children
@@ -266,10 +272,11 @@ class SyntaxBuilder:
         return Clause("max_depth", _parse_row_count(number))
 
     def traverse(self, *children: Any) -> syntax.Select:
-        """Return a query of all columns. Its target follows the links."""
+        """Represent TRAVERSE as `SELECT * FROM <traversal>`. Only LIMIT belongs to the outer SELECT."""
         query_clauses = [child for child in children if isinstance(child, Clause) and child.field == "limit"]
         parts = [child for child in children if child not in query_clauses]
-        return _build_node(syntax.Select, *query_clauses, Clause("target", _build_node(syntax.TraverseTarget, *parts)))
+        target = _build_node(syntax.TraverseTarget, *parts)
+        return _build_node(syntax.Select, *query_clauses, Clause("target", target))
 
     def projections(self, *columns: syntax.Projection) -> Clause:
         return Clause("projections", () if columns == (syntax.Projection(syntax.Star()),) else columns)
@@ -294,7 +301,8 @@ class SyntaxBuilder:
     def value_target(self, variable: str, *names: str) -> syntax.ValueTarget:
         if not variable.startswith("$"):
             raise InvalidStatement(line=1, column=1, found=f"{variable}.{names[0]}", expected="a class or a variable")
-        return syntax.ValueTarget(reduce(syntax.MemberAccess, names, cast("syntax.Expression", syntax.Field(variable))))
+        base = cast("syntax.Expression", syntax.Field(variable))
+        return syntax.ValueTarget(reduce(syntax.MemberAccess, names, base))
 
     def metadata_target(self, token: Token) -> syntax.MetadataTarget:
         return syntax.MetadataTarget(to_lower_case(token.partition(":")[2]))
@@ -309,7 +317,7 @@ class SyntaxBuilder:
             return syntax.ClassTarget(values[0])
         if not all(isinstance(rid, RID) for rid in values):
             raise reasons.wrong_parameters(
-                detail="the target of a statement is a record, a list of records, or the name of a class"
+                detail="the target of a statement must be a record, a list of records, or a class name"
             )
         return syntax.RecordTarget(tuple(values))
 
@@ -378,7 +386,8 @@ class SyntaxBuilder:
                 raise InvalidStatement(
                     line=1, column=1, found=f"{len(row)} values", expected=f"{len(names)}, one for each field"
                 )
-        return Clause("rows", tuple(tuple(map(syntax.Assignment, map(syntax.Field, names), row)) for row in rows))
+        fields = [syntax.Field(name) for name in names]
+        return Clause("rows", tuple(tuple(map(syntax.Assignment, fields, row)) for row in rows))
 
     def insert_content(self, content: syntax.ListLiteral | syntax.MapLiteral) -> Clause:
         return Clause("content", content.items if isinstance(content, syntax.ListLiteral) else (content,))
@@ -390,7 +399,8 @@ class SyntaxBuilder:
 
     def update(self, target: Any, *children: Any) -> syntax.Update:
         changes = tuple(child for child in children if not isinstance(child, Clause))
-        return _build_node(syntax.Update, target, changes, *(child for child in children if isinstance(child, Clause)))
+        clauses = (child for child in children if isinstance(child, Clause))
+        return _build_node(syntax.Update, target, changes, *clauses)
 
     def truncate_class(self, name: str, *clauses: Clause) -> syntax.Truncate:
         return _build_node(syntax.Truncate, syntax.ClassTarget(name), *clauses)
@@ -478,7 +488,7 @@ class SyntaxBuilder:
 
     def key_types(self, *_: str) -> None:
         raise StatementNotSupported(
-            what="CREATE INDEX with key types", instead=": keys have the types of their properties"
+            what="CREATE INDEX with key types", instead=": omit them, because the property types are used"
         )
 
     def metadata(self, metadata: syntax.MapLiteral) -> Clause:
@@ -494,9 +504,11 @@ class SyntaxBuilder:
         return Clause("ignore_nulls", ignore_nulls)
 
     def create_index(self, *children: Any) -> CreateIndex:
-        return _build_node(
-            CreateIndex, *(part for child in children for part in (child if type(child) is tuple else (child,)))
-        )
+        parts: list[Any] = []
+        for child in children:
+            # `index_on` returns a tuple of two clauses.
+            parts.extend(child if type(child) is tuple else (child,))
+        return _build_node(CreateIndex, *parts)
 
     # --- the console
 
@@ -646,7 +658,8 @@ class SyntaxBuilder:
         return self._parameters.bind_next_positional()
 
     def entry(self, key: Token, value: syntax.Expression) -> tuple[str, syntax.Expression]:
-        return _unquote_string(key) if key.type in ("STRING", "QUOTED") else str(key), value
+        name = _unquote_string(key) if key.type in ("STRING", "QUOTED") else str(key)
+        return name, value
 
     list = _make_sequence_rule(syntax.ListLiteral)
     map = _make_sequence_rule(syntax.MapLiteral)

@@ -1,7 +1,7 @@
-"""Loads the parser from tables.json.gz, because lark needs a second to compute these tables from the grammar.
+"""Loads precomputed parser tables from tables.json.gz, because lark takes a second to build them from the grammar.
 
-dev/scripts/generate_parser.py writes that file. lark's own cache is a pickle in the shared temporary directory, so
-another user could run code through it.
+dev/scripts/generate_parser.py writes that file. We avoid lark's own cache because it is a pickle in the shared
+temporary directory, which would let another user run arbitrary code.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ def build_parser() -> lark.Lark:
 
 
 def load_parser() -> lark.Lark | None:
-    """Return the parser of the shipped tables. None: they are for another grammar, or another version of lark."""
+    """Load the parser from the shipped tables. Return None if they were built for another grammar or lark version."""
     tables = msgspec.json.decode(gzip.decompress(_read_file(TABLES_FILE)))
     if tables["fingerprint"] != compute_fingerprint():
         return None
-    # JSON has turned the numbers of rules and states into strings.
+    # JSON object keys are strings, so convert the rule and state numbers back to integers.
     automaton = tables["data"]["parser"]["parser"]
     automaton["states"] = {int(number): actions for number, actions in automaton["states"].items()}
     tables["memo"] = {int(number): definition for number, definition in tables["memo"].items()}
@@ -43,7 +43,7 @@ def load_parser() -> lark.Lark | None:
 
 
 def compute_fingerprint() -> str:
-    """Return a hash of all that the tables depend on."""
+    """Return a hash of everything that the tables depend on."""
     return hashlib.sha256(f"{lark.__version__} {_OPTIONS}".encode() + _read_file(_GRAMMAR_FILE)).hexdigest()
 
 

@@ -1,13 +1,16 @@
-"""Chooses the indexes for a query on a class, and explains the choice.
+"""Chooses the indexes for a query on a class, and describes the choice for EXPLAIN.
 
-The choice depends on the values of constants and subqueries, so it is made when the query runs.
+An index can serve as a *filter*, which narrows down the candidates for WHERE, or provide the *order* for ORDER BY
+with LIMIT. A *column* is the list of key ranges that the condition allows for one index field, or None if the field
+is unrestricted. key_ranges.py computes the columns, and index_reads.py reads the chosen ranges.
+
+The choice depends on the values of constants and subqueries, so it is made at execution time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import takewhile
 from typing import NamedTuple
 
 from quiesce.indexing import MAX_KEY_BYTES, NULL, KeyInterval
@@ -28,23 +31,25 @@ from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import IndexDefinition, IndexField
 
-# The values of several fields are combined only up to this number of ranges, and this size of their keys.
+# Limits on the cross product of several fields' ranges in a composite index: the range count, and the total key size.
 _MAX_COMBINED_RANGES = 1_000
 _MAX_COMBINED_BYTES = 4 << 20
 
 
 class Selectivity(NamedTuple):
-    """A guess at how few records some ranges have, because there are no statistics. Greater means fewer."""
+    """A heuristic rank for an index read, used because there are no statistics. Greater means fewer records."""
 
+    # True if the ranges are complete keys of a unique index, or if nothing can match.
     has_few_records: bool
+    # The number of leading index fields that are restricted to exact values.
     equal_fields: int
-    # 2 if the next field has a lower and an upper bound.
+    # The number of bounds on the next field: 2 if it has both a lower and an upper bound.
     bounds: int
 
 
 @dataclass(frozen=True, slots=True)
 class IndexRanges:
-    """Ascending ranges of one index. `has_whole_keys`: each range is one value for all fields."""
+    """Sorted key ranges of one index. If `has_whole_keys` is set, each range is one exact value for every field."""
 
     index: IndexDefinition
     ranges: Sequence[KeyInterval]
@@ -54,28 +59,28 @@ class IndexRanges:
 
 @dataclass(frozen=True, slots=True)
 class IndexOrder:
-    """Ranges whose entries come in the order of ORDER BY, apart from ties in their first `field_count` fields."""
+    """An index read that returns entries in ORDER BY order, except for ties in the first `field_count` fields."""
 
     source: IndexRanges
     field_count: int
     descending: bool
-    # Records with null come last in this order, and the index does not have them.
+    # Set if records with a null value sort last, and are missing from the index.
     omits_last_rows: bool
 
 
 @dataclass(frozen=True, slots=True)
 class IndexChoice:
-    """The ways to read a class, in the order in which they are tried. The last one is always a scan."""
+    """The access paths for a class, in the order in which they are tried. A full scan is always the last resort."""
 
-    # Together, they have all records that match.
+    # The union of these ranges contains every matching record.
     filters: Sequence[IndexRanges] = ()
     order: IndexOrder | None = None
-    # Why an index is not used, by its name.
+    # Pairs of an index name and the reason why that index is not used.
     problems: Sequence[tuple[str, str]] = ()
 
 
 def split_conjuncts(condition: Expression | None) -> list[Expression]:
-    """Return the conditions that are combined with AND."""
+    """Split a condition into its top-level AND operands."""
     if condition is None:
         return []
     if isinstance(condition, And):
@@ -90,14 +95,10 @@ def choose_indexes(
     schema: Schema,
     context: EvaluationContext | None,
 ) -> IndexChoice:
-    """Return how to find the records of a class that match a condition.
+    """Choose the indexes for filtering and ordering the records of a class. An empty choice means a full scan.
 
-    Args:
-        class_name: the target.
-        where: the condition.
-        order_by: the order of the records, if only the first of them are needed.
-        schema: the definition of the database.
-        context: that of the running statement. None for EXPLAIN, which reads no records.
+    Pass `order_by` only if the query needs just the first rows in that order. `context` is used to evaluate the
+    constants in `where`; it is None for EXPLAIN, which must not read records.
     """
     if not schema.has_index_entries or not schema.definition.indexes or (where is None and not order_by):
         return IndexChoice()
@@ -107,6 +108,7 @@ def choose_indexes(
         return IndexChoice(filters)
     order = chooser.choose_order(where, order_by)
     if filters and order and order.source.selectivity >= _get_selectivity(filters):
+        # The ordered read is at least as selective, and can also stop at the LIMIT.
         filters = []
     return IndexChoice(filters, order, list(chooser.problems.items()))
 
@@ -116,19 +118,20 @@ def _get_selectivity(filters: Sequence[IndexRanges]) -> Selectivity:
 
 
 def _find_index_problem(index: IndexDefinition, lineage: set[str]) -> str | None:
+    """Return why an index is unusable, or None. `lineage` is the lowercase names of the class and its superclasses."""
     if to_lower_case(index.class_name) not in lineage:
-        return f"it has only the records of {index.class_name}"
+        return f"it covers only the records of {index.class_name}"
     if index.HasField("build"):
-        return "its build has failed" if index.build.failure else "it is still being built"
+        return "its build failed" if index.build.failure else "it is still being built"
     if not index.maintained:
         return f"an index of type {index.type} has no entries"
     if index.type.upper().startswith("DICTIONARY"):
-        return "a DICTIONARY has only the last record of each key"
+        return "a DICTIONARY stores only the last record for each key"
     return None
 
 
 class _IndexChooser:
-    """Compares the indexes of one class."""
+    """Ranks the indexes of one class. `problems` records why an index was rejected, for EXPLAIN."""
 
     def __init__(self, class_name: str, schema: Schema, context: EvaluationContext | None) -> None:
         self._class_name = class_name
@@ -147,16 +150,20 @@ class _IndexChooser:
                 self._indexes.append(index)
 
     def choose_filters(self, condition: Expression | None) -> list[IndexRanges]:
-        """Return the best index for a condition, or one for each side of an OR. The list is empty if there is none."""
-        candidates = [
-            index_ranges
-            for index in self._indexes
-            if (columns := self._build_columns(index, condition))[0] is not None
-            and not self._omits_records(index, columns)
-            and (index_ranges := self._combine_columns(index, columns))
-        ]
+        """Return the most selective index ranges that cover a condition, or an empty list if no index applies.
+
+        The result is either a single index, or several indexes that together cover all branches of an OR.
+        """
+        candidates = []
+        for index in self._indexes:
+            columns = self._build_columns(index, condition)
+            if columns[0] is None or self._omits_records(index, columns):
+                continue
+            if index_ranges := self._combine_columns(index, columns):
+                candidates.append(index_ranges)
         candidates.sort(key=lambda candidate: (candidate.selectivity, candidate.has_whole_keys))
         best = candidates[-1:]
+
         for conjunct in split_conjuncts(condition):
             if isinstance(conjunct, Or) and not (best and _get_selectivity(best).has_few_records):
                 union = self._choose_union(conjunct)
@@ -165,32 +172,43 @@ class _IndexChooser:
         return best
 
     def _choose_union(self, condition: Or) -> list[IndexRanges]:
+        """Return ranges for all branches of an OR, merged per index. The list is empty if any branch has no index."""
         parts_by_index: dict[str, list[IndexRanges]] = {}
         for operand in condition.operands:
             if not (filters := self.choose_filters(operand)):
                 for name in parts_by_index:
-                    self.problems.setdefault(name, f"no index answers `{format_expression(operand)[:100]}` in the OR")
+                    self.problems.setdefault(name, f"no index covers `{format_expression(operand)[:100]}` in the OR")
                 return []
             for index_ranges in filters:
                 parts_by_index.setdefault(index_ranges.index.name, []).append(index_ranges)
         return [
             IndexRanges(
-                parts[0].index,
-                merge_ranges(key_range for part in parts for key_range in part.ranges),
-                _get_selectivity(parts),
-                all(part.has_whole_keys for part in parts),
+                index=parts[0].index,
+                ranges=merge_ranges(key_range for part in parts for key_range in part.ranges),
+                selectivity=_get_selectivity(parts),
+                has_whole_keys=all(part.has_whole_keys for part in parts),
             )
             for parts in parts_by_index.values()
         ]
 
     def choose_order(self, where: Expression | None, order_by: Sequence[Ordering]) -> IndexOrder | None:
-        """Return the best index that has the records in the order of the first fields of ORDER BY."""
-        orders = [order for index in self._indexes if order_by and (order := self._match_order(index, where, order_by))]
+        """Return the best index whose key order matches the leading ORDER BY fields, if there is one."""
+        if not order_by:
+            return None
+        orders = [order for index in self._indexes if (order := self._match_order(index, where, order_by))]
         return max(orders, key=lambda order: (order.source.selectivity, order.field_count), default=None)
 
     def _match_order(
         self, index: IndexDefinition, where: Expression | None, order_by: Sequence[Ordering]
     ) -> IndexOrder | None:
+        """Return how to read an index in ORDER BY order, or None if the index cannot provide that order.
+
+        The sort fields may start in the middle of a composite index, if WHERE fixes every earlier field to a single
+        value. For example, an index on (a, b) serves `WHERE a = 1 ORDER BY b`.
+
+        `columns` holds the key ranges that WHERE allows for each index field, or None for an unrestricted field.
+        Reasons for rejecting the index are recorded in `problems`, for EXPLAIN.
+        """
         fields: list[Expression] = [Field(index_field.name) for index_field in index.fields]
         if order_by[0].expression not in fields:
             return None
@@ -198,8 +216,10 @@ class _IndexChooser:
         descending = order_by[0].descending
         columns = self._build_columns(index, where)
         if not all(column and len(column) == 1 and is_single_value(column[0]) for column in columns[:first]):
-            self.problems[index.name] = "for its order, each earlier field of the index must equal one value"
+            self.problems[index.name] = "to use its order, each earlier field of the index must equal one value"
             return None
+
+        # Find the run of index fields, from `first` up to `end`, that matches ORDER BY.
         end = first
         for field, index_field, ordering in zip(fields[first:], index.fields[first:], order_by, strict=False):
             if ordering != Ordering(field, descending):
@@ -209,28 +229,33 @@ class _IndexChooser:
                 break
             end += 1
             if index_field.key_type in FRACTION_KEY_TYPES:
-                # Close fractions count as ties, so the next field is not in order.
+                # Nearly equal fractions are treated as ties, and the next field is not sorted across them.
                 break
+        if end == first:
+            return None
+
+        # In descending order nulls come last, so an index that skips them still provides the first rows.
         omits_last_rows = descending and columns[first] is None and _skips_null(index, index.fields[first])
         if omits_last_rows:
             columns[first] = [ALL_VALUES]
-        if end == first or self._omits_records(index, columns) or not (source := self._combine_columns(index, columns)):
+        source = None if self._omits_records(index, columns) else self._combine_columns(index, columns)
+        if source is None:
             return None
         if omits_last_rows:
             source = replace(source, selectivity=Selectivity(has_few_records=False, equal_fields=first, bounds=0))
-        return IndexOrder(source, end, descending, omits_last_rows)
+        return IndexOrder(source, field_count=end, descending=descending, omits_last_rows=omits_last_rows)
 
     def _find_order_problem(self, index_field: IndexField) -> str | None:
         if index_field.by != IndexField.BY_VALUE:
-            return f"it has the items of {index_field.name}, not its value"
+            return f"it indexes the items of {index_field.name}, not its value"
         if index_field.key_type == "STRING":
             return "its keys sort by code point, but ORDER BY sorts by the collator"
         if index_field.key_type == "LINK":
-            return "a link that is stored without its type sorts as a text"
+            return "a link that is stored without its type sorts as a string"
         return find_type_problem(index_field, self._class_name, self._schema)
 
     def _build_columns(self, index: IndexDefinition, condition: Expression | None) -> list[list[KeyInterval] | None]:
-        """Return the ranges of each field of an index. None: the condition allows any value."""
+        """Return the allowed key ranges for each index field, with None for a field that is unrestricted."""
         self._builder.problems.clear()
         columns = [self._builder.build_ranges(condition, index_field) for index_field in index.fields]
         if self._builder.problems:
@@ -238,7 +263,7 @@ class _IndexChooser:
         return columns
 
     def _omits_records(self, index: IndexDefinition, columns: Sequence[list[KeyInterval] | None]) -> bool:
-        """Return whether a record that matches may have no entry."""
+        """Return whether a matching record could be missing from the index."""
         for index_field, column in zip(index.fields, columns, strict=True):
             if column is None and index_field.by != IndexField.BY_VALUE:
                 self.problems.setdefault(index.name, f"it omits records whose {index_field.name} is empty")
@@ -251,18 +276,28 @@ class _IndexChooser:
     def _combine_columns(
         self, index: IndexDefinition, columns: Sequence[list[KeyInterval] | None]
     ) -> IndexRanges | None:
-        """Return ranges of whole keys: the values of the first fields, followed by the ranges of one more field."""
+        """Combine the allowed ranges of each index field (`columns`, None if unrestricted) into composite key ranges.
+
+        Leading fields with exact values form key prefixes, and at most one more field adds a range. For example,
+        `a IN [1, 2] AND b > 5` gives two ranges. Returns None if a key would be too long.
+
+        The result's selectivity ranks this index against others. It counts the fields with exact values, and the
+        bounds (0 to 2) on the next field.
+        """
         ranges = [build_prefix_range(b"")]
         equal_fields = 0
         bounds = 0
-        for column in (column or [] for column in takewhile(lambda column: column is not None, columns)):
-            if equal_fields and _are_too_many_to_combine(ranges, column):
+        for column in columns:
+            if column is None or (equal_fields and _are_too_many_to_combine(ranges, column)):
                 break
             ranges = [KeyInterval(prefix + begin, prefix + end) for prefix, _ in ranges for begin, end in column]
             if not all(map(is_single_value, column)):
-                bounds = (column[0].begin > ALL_VALUES.begin) + (column[-1].end < ALL_VALUES.end)
+                has_lower_bound = column[0].begin > ALL_VALUES.begin
+                has_upper_bound = column[-1].end < ALL_VALUES.end
+                bounds = has_lower_bound + has_upper_bound
                 break
             equal_fields += 1
+
         if any(max(len(begin), len(end)) > MAX_KEY_BYTES for begin, end in ranges):
             self.problems[index.name] = "the value is too long for a key"
             return None
@@ -287,35 +322,54 @@ def _skips_null(index: IndexDefinition, index_field: IndexField) -> bool:
 def explain_class_source(
     class_name: str, where: Expression | None, order_by: Sequence[Ordering], schema: Schema, *, can_stop_early: bool
 ) -> list[str]:
-    """Return the lines of EXPLAIN that say how a class is read, and why indexes on the named fields are not used.
+    """Return the EXPLAIN lines for reading a class: the indexes used, or a full scan and why no index applies.
 
-    `can_stop_early`: the query needs only the first records in the order of `order_by`.
+    `can_stop_early` means that the query needs only the first records in the order of `order_by`.
     """
     choice = choose_indexes(class_name, where, order_by if can_stop_early else (), schema, None)
     condition_parts = [] if where is None else list(walk_expression(where))
     has_subquery = any(isinstance(part, Subquery) for part in condition_parts)
+
     lines: list[str] = []
     for index_ranges in choice.filters:
         lines += _explain_ranges(index_ranges, "+ AND" if lines else "+", has_subquery=has_subquery)
     if choice.order is not None:
         start = "+ IF THAT HAS MANY RECORDS," if lines else "+"
         lines += _explain_ranges(choice.order.source, start, has_subquery=has_subquery)
-        lines[-1] += f", {'descending' if choice.order.descending else 'ascending'}, until the LIMIT is reached"
+        direction = "descending" if choice.order.descending else "ascending"
+        lines[-1] += f", {direction}, until the LIMIT is reached"
     if lines:
         return lines
-    lines = [f"+ FETCH FROM CLASS {class_name}"]
+
     filtered = {part.name for part in condition_parts if isinstance(part, Field)}
     ordered = {ordering.expression.name for ordering in order_by if isinstance(ordering.expression, Field)}
+    unused_indexes = _explain_unused_indexes(class_name, schema, choice, filtered=filtered, ordered=ordered)
+    return [f"+ FETCH FROM CLASS {class_name}", *unused_indexes]
+
+
+def _explain_unused_indexes(
+    class_name: str, schema: Schema, choice: IndexChoice, *, filtered: set[str], ordered: set[str]
+) -> list[str]:
+    """Explain why each index on a field in WHERE (`filtered`) or in ORDER BY (`ordered`) is not used."""
+    if not schema.has_index_entries:
+        return []
     problems = dict(choice.problems)
     lineage = {to_lower_case(definition.name) for definition in schema.list_class_and_superclasses(class_name)}
-    for index in schema.definition.indexes if schema.has_index_entries else ():
+    lines = []
+    for index in schema.definition.indexes:
         names = [index_field.name for index_field in index.fields]
-        if (index.name in problems or to_lower_case(index.class_name) in lineage) and (filtered | ordered) & {*names}:
-            if filtered.isdisjoint(names):
-                default = "its order is used only for the first field of ORDER BY, with LIMIT, and for plain rows"
-            else:
-                default = f"the condition does not limit its first field, {names[0]}, to values or ranges"
-            lines.append(f"  index {index.name} is not used: {problems.get(index.name, default)}")
+        is_related = index.name in problems or to_lower_case(index.class_name) in lineage
+        if not is_related or (filtered | ordered).isdisjoint(names):
+            continue
+        if index.name in problems:
+            reason = problems[index.name]
+        elif filtered.isdisjoint(names):
+            reason = (
+                "it can sort only by the first ORDER BY field, in a query with LIMIT that does not group or expand rows"
+            )
+        else:
+            reason = f"the condition does not limit its first field, {names[0]}, to values or ranges"
+        lines.append(f"  index {index.name} is not used: {reason}")
     return lines
 
 
@@ -327,5 +381,6 @@ def _explain_ranges(index_ranges: IndexRanges, start: str, *, has_subquery: bool
     else:
         unit = "keys" if index_ranges.has_whole_keys else "ranges"
         amount = unit if has_subquery else format_amount(len(index_ranges.ranges), unit)
-        detail = f"{amount} of {', '.join(names[: max(1, equal_fields + bool(bounds))])}"
+        used_field_count = equal_fields + 1 if bounds else max(1, equal_fields)
+        detail = f"{amount} of {', '.join(names[:used_field_count])}"
     return [f"{start} FETCH FROM INDEX {index_ranges.index.name}", f"  {detail}"]

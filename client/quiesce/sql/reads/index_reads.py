@@ -1,7 +1,8 @@
-"""Reads the records of a class through the chosen indexes.
+"""Reads the records of a class through the indexes that index_choice.py selected.
 
-The records always come in the order of a scan. So LIMIT, the order of equal rows, and sums of fractions do not depend
-on an index. If an index cannot be read, or has too many entries, the next way is tried before any record is delivered.
+Records are always returned in *scan order*, the record id order of a full scan. As a result, an index never affects
+which rows LIMIT selects, the order of ties, or floating-point sums. If an index cannot be read or has too many
+entries, the reader falls back to the next access path before it returns any record from that index.
 """
 
 from __future__ import annotations
@@ -21,32 +22,35 @@ from quiesce.sql.reads.index_choice import IndexChoice, IndexOrder, IndexRanges
 from quiesce.sql.reads.key_ranges import FRACTION_KEY_TYPES, build_prefix_range, widen_number
 from quiesce.sql.rows import SqlRow
 
-# Returns the rows of those records that match the condition of the query.
+# Applies the query's condition to a batch of records, and returns the matches as rows.
 RowFilter: TypeAlias = Callable[[Sequence[ScannedRecord]], list[SqlRow]]
-# A node reads a page of this size without a thread.
+# A node reads a page of this size inline, without handing it to a thread.
 FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000
-# The entries after the last row show whether its ties have ended. A second page would need a view, and a new start.
+# The maximum total size of the keys in one lookup request.
+_MAX_LOOKUP_KEY_BYTES = 1 << 19
+# Extra entries to read past the last needed row, to see where its ties end. Fetching a second page instead would
+# require opening a view and starting over.
 _TIE_ENTRIES = 5
-# With more entries than this, an index for the order of a query is preferred to an index for its condition. With more
-# ties than this, a scan is preferred, because it keeps only the best rows.
+# If a filter index matches more entries than this, an ordering index is preferred. If the ordering index has more
+# ties than this, a scan is preferred, because it keeps only the top rows in memory.
 MAX_CANDIDATES_TO_SORT = 10_000
-# The records that are kept to put them into the order of a scan.
+# The maximum size of the records that are buffered for sorting into scan order.
 _MAX_BUFFERED_BYTES = 16 << 20
 
 
 class _IndexUnsuitable(Exception):
-    """An index has too many entries for a query, or lacks some. The next way to read is tried."""
+    """An index has too many entries for this query, or is missing some. The reader tries the next access path."""
 
 
 class ClassReader:
     """Reads the records of a class that match the condition of one query.
 
     Args:
-        view: the state to read.
-        class_name: the class, whose sub-classes are included.
-        filter_rows: tests the condition.
-        row_count: the query needs only so many rows, the first in its order. 0: it needs all.
+        view: the database state to read.
+        class_name: the class to read, including its subclasses.
+        filter_rows: applies the condition.
+        row_count: the query needs only this many rows, the first ones in its order. 0 means all rows.
     """
 
     def __init__(self, view: DatabaseView, class_name: str, filter_rows: RowFilter, row_count: int) -> None:
@@ -55,13 +59,18 @@ class ClassReader:
         self._filter_rows = filter_rows
         self._row_count = row_count
         self._cluster_ids = frozenset(view.schema.list_cluster_ids(class_name))
-        # The records that were delivered before an index was read to its end.
+        # Records that the initial partial scan already covered. Later reads must not return them again.
         self._scanned_rids: set[RID] = set()
 
     def read_batches(self, choice: IndexChoice, *, is_sorted: bool) -> Iterator[list[SqlRow]]:
-        """Yield the rows that match, in the order of a scan.
+        """Yield the matching rows in scan order, using the first of these access paths that works.
 
-        If the query `is_sorted`, rows may be left out that come after the first `row_count` in its order.
+        1. Fetch the records from the filter indexes, if one request per index is enough.
+        2. List the record ids in the filter indexes, then fetch the records in batches.
+        3. Read the first rows from the ordering index.
+        4. Scan the whole class.
+
+        `is_sorted` means that the query has ORDER BY. Rows that sort after the first `row_count` may then be omitted.
         """
         if choice.filters:
             records = self._read_few_records(choice.filters)
@@ -69,9 +78,10 @@ class ClassReader:
                 yield self._select_rows(sorted(records, key=lambda record: _get_scan_position(record.rid)))
                 return
             if self._row_count and not is_sorted:
-                # If many records match, this reaches the LIMIT before the index could list their ids.
+                # If many records match, a short scan reaches the LIMIT sooner than the index could list all their ids.
                 yield from self._scan(limit=FIRST_PAGE_ENTRIES)
-            rids = self._list_rids(choice.filters, MAX_CANDIDATES_TO_SORT if choice.order else INDEX_CANDIDATES)
+            max_entries = MAX_CANDIDATES_TO_SORT if choice.order else INDEX_CANDIDATES
+            rids = self._list_rids(choice.filters, max_entries)
             if rids is not None:
                 yield from (self._select_rows(filter(None, batch)) for batch in self._view.get_batches(rids))
                 return
@@ -96,7 +106,7 @@ class ClassReader:
                 if not limit and not self._scanned_rids:
                     yield self._filter_rows(records)
                     continue
-                # After a limit, a transaction adds its new records too early.
+                # In a limited scan, a transaction's new records would appear too early for scan order, so skip them.
                 stored = [RawRecord.from_proto(record) for record in records if not limit or record.position >= 0]
                 yield self._select_rows(stored)
                 if limit:
@@ -109,10 +119,13 @@ class ClassReader:
     def _read_pages(
         self, source: IndexRanges, max_entries: int, *, descending: bool = False, first_entries: int = 0
     ) -> Iterator[IndexPage]:
-        """Yield pages with records, which begin with `first_entries` entries, or else large pages without records.
+        """Yield the index pages for the given ranges.
+
+        If `first_entries` is set, the pages include their records, and the first page has that many entries.
+        Otherwise the pages are large, and contain only keys and record ids.
 
         Raises:
-            _IndexUnsuitable: there are more than `max_entries`, or the node cannot read them.
+            _IndexUnsuitable: there are more than `max_entries` entries, or the node cannot read them.
         """
         try:
             for page in self._view.read_ranges(
@@ -128,13 +141,13 @@ class ClassReader:
             raise _IndexUnsuitable from None
 
     def _count_affordable_entries(self) -> int:
-        """Return after how many entries a scan is cheaper. The index of a super-class may be far larger."""
+        """Return the entry count above which a scan is cheaper. A superclass index can be far larger than the class."""
         return 2 * self._view.schema.count_records(list(self._cluster_ids)) + _BATCH_RECORDS
 
-    # --- records by a condition
+    # --- filtering through an index
 
     def _read_few_records(self, filters: Sequence[IndexRanges]) -> Iterable[RawRecord] | None:
-        """Return the records of the ranges with one request for each index, or None if they are too many for that."""
+        """Fetch the records in the ranges with one request per index. Return None if there are too many for that."""
         records_by_rid: dict[RID, RawRecord] = {}
         size_bytes = 0
         for source in filters:
@@ -148,7 +161,7 @@ class ClassReader:
         return records_by_rid.values()
 
     def _look_up_keys(self, source: IndexRanges) -> Sequence[RawRecord] | None:
-        if len(source.ranges) > _BATCH_RECORDS or sum(len(end) for _, end in source.ranges) > 1 << 19:
+        if len(source.ranges) > _BATCH_RECORDS or sum(len(end) for _, end in source.ranges) > _MAX_LOOKUP_KEY_BYTES:
             return None
         fields = [KeyField(index_field.key_type) for index_field in source.index.fields]
         return self._view.look_up(source.index.name, [decode_key(fields, key)[0] for key, _ in source.ranges])
@@ -158,7 +171,7 @@ class ClassReader:
         return page.records if page.is_last else None
 
     def _list_rids(self, filters: Sequence[IndexRanges], max_entries: int) -> list[RID] | None:
-        """Return the ids of the ranges in the order of a scan, or None if there are too many."""
+        """Return the record ids in the ranges, in scan order, or None if there are too many."""
         max_entries = min(max_entries, self._count_affordable_entries())
         rids: set[RID] = set()
         try:
@@ -169,7 +182,7 @@ class ClassReader:
             return None
         return sorted(rids, key=_get_scan_position)
 
-    # --- the first records in an order
+    # --- ORDER BY with LIMIT through an index
 
     def _try_read_first_rows(self, order: IndexOrder) -> list[SqlRow] | None:
         try:
@@ -179,10 +192,17 @@ class ClassReader:
         return [rows[rid] for rid in sorted(rows, key=_get_scan_position)]
 
     def _read_first_rows(self, order: IndexOrder) -> dict[RID, SqlRow]:
-        """Return the first `row_count` rows that match, and all that tie with the last of them."""
+        """Read an index in sort order, and return the first `row_count` matching rows plus any ties with the last.
+
+        The query sorts the rows again, and may break ties differently than the index, so it needs all of them.
+
+        Raises:
+            _IndexUnsuitable: too many rows would be buffered, or the query needs rows that the index omits.
+        """
         rows: dict[RID, SqlRow] = {}
-        missing_count = self._row_count
+        ordered_count = 0
         size_bytes = 0
+        # The keys that tie with the last needed row. None until that row is found.
         ties: KeyInterval | None = None
         for page in self._read_pages(
             order.source,
@@ -194,37 +214,42 @@ class ClassReader:
             for key, rid in page.entries:
                 if ties is not None and not ties.begin <= key < ties.end:
                     return rows
-                if rid in rows or (row := matching_rows.get(rid)) is None:
+                if rid in rows:
+                    continue
+                row = matching_rows.get(rid)
+                if row is None:
                     continue
                 rows[rid] = row
                 size_bytes += row.size
-                missing_count -= key != UNORDERED_KEY
-                if missing_count == 0 and ties is None:
+                # A record that the open transaction changed could sort anywhere, so it does not count.
+                if key != UNORDERED_KEY:
+                    ordered_count += 1
+                if ordered_count == self._row_count and ties is None:
                     ties = _build_tie_range(order, key)
-            if (
-                -missing_count > MAX_CANDIDATES_TO_SORT
-                or len(rows) > INDEX_CANDIDATES
-                or size_bytes > _MAX_BUFFERED_BYTES
-            ):
+
+            tie_count = ordered_count - self._row_count
+            if tie_count > MAX_CANDIDATES_TO_SORT or len(rows) > INDEX_CANDIDATES or size_bytes > _MAX_BUFFERED_BYTES:
                 raise _IndexUnsuitable
+
         if ties is None and order.omits_last_rows:
             raise _IndexUnsuitable
         return rows
 
 
 def _build_tie_range(order: IndexOrder, key: bytes) -> KeyInterval:
-    """Return the keys of the records that ORDER BY may put on either side of the record with this key."""
+    """Return the range of keys that tie with `key`: ORDER BY may place their records on either side of it."""
     fields = [KeyField(index_field.key_type) for index_field in order.source.index.fields[: order.field_count]]
     values, length = decode_key(fields, key)
     if fields[-1].key_type in FRACTION_KEY_TYPES and values[-1] is not None:
-        # The key of a FLOAT has its printed digits, but ORDER BY compares its binary value.
+        # A FLOAT's index key is built from its printed digits, but ORDER BY compares its binary value.
         with suppress(OverflowError):
-            prefix = key[: decode_key(fields[:-1], key)[1]]
+            _, prefix_length = decode_key(fields[:-1], key)
+            prefix = key[:prefix_length]
             low, high = (prefix + encode_key(fields[-1:], [bound]) for bound in widen_number(values[-1]))
             return KeyInterval(low, high + AFTER_PREFIX)
     return build_prefix_range(key[:length])
 
 
 def _get_scan_position(rid: RID) -> tuple[int, int]:
-    """Return a key that sorts records as a scan does. The new records of a transaction come last."""
+    """Return the sort key for scan order. Records created in the open transaction come last."""
     return rid.parts if rid.position >= 0 else (MAX_CLUSTER_ID + 1, rid.position)

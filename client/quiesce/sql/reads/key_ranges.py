@@ -1,8 +1,8 @@
-"""Turns a condition into ranges of the keys of one index field.
+"""Translates a WHERE condition into key ranges for one index field, on behalf of index_choice.py.
 
-The ranges contain the key of every record that can match, and may contain more: the condition is always tested on the
-records. So each rule here only has to err on the wide side. Unlike in OrientDB, an index then never changes the rows of
-a query.
+The ranges must contain the key of every record that can match. They may contain more, because the condition is always
+rechecked on the records, so every rule here errs on the wide side. Unlike in OrientDB, an index therefore never
+changes a query's result.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ from quiesce.v1.databases_pb2 import IndexField
 
 FRACTION_KEY_TYPES = frozenset((*FLOATS, "DECIMAL"))
 ALL_VALUES = KeyInterval(VALUE, b"\x03")
-# A value of each group of types has the same order and equality under each key type of its group.
+# Maps each type to the group of types that share its ordering and equality when used as index keys.
 _TYPE_GROUPS: dict[str, Sequence[ValueType]] = {
     value_type: group
     for group in (
@@ -77,7 +77,7 @@ _TYPE_GROUPS: dict[str, Sequence[ValueType]] = {
     )
     for value_type in group
 }
-# The operator with exchanged sides.
+# The equivalent operator when the operands are swapped.
 _MIRRORED = {
     Comparator.EQUAL: Comparator.EQUAL,
     Comparator.LESS: Comparator.GREATER,
@@ -85,7 +85,7 @@ _MIRRORED = {
     Comparator.GREATER: Comparator.LESS,
     Comparator.GREATER_OR_EQUAL: Comparator.LESS_OR_EQUAL,
 }
-# How an index must contain a field for each operator.
+# How a field must be indexed to support each operator.
 _INDEXED_BY = {
     **dict.fromkeys((*_MIRRORED, Comparator.IN), IndexField.BY_VALUE),
     Comparator.CONTAINS: IndexField.BY_ITEM,
@@ -95,19 +95,19 @@ _INDEXED_BY = {
 # Functions that give the same result for each row of a statement, if their arguments do.
 _STABLE_FUNCTIONS = frozenset(("abs", "coalesce", "date", "if", "ifnull", "sysdate"))
 _DAY_MS = 86_400_000
-# The value of a constant that EXPLAIN cannot compute, because it would have to read records.
+# Stands in for a constant that EXPLAIN cannot compute without reading records.
 _UNKNOWN = object()
 
 
 class _UnusableCondition(Exception):
-    """An index could miss records that match a condition. The message says why, for EXPLAIN."""
+    """Using an index for this condition could miss matching records. EXPLAIN shows the message as the reason."""
 
 
 class _Bounds(NamedTuple):
-    """Where a constant is among the keys.
+    """The position of a constant in an index's key space.
 
-    Values that equal it have keys in `equal`. Smaller values have keys before `below_end`, and greater values have keys
-    from `above_begin`. Values with one of the `exceptions` as their key may compare in any way.
+    Equal values have keys within `equal`, smaller values have keys before `below_end`, and greater values have keys
+    at or after `above_begin`. Keys within `exceptions` may compare either way, so they must always be read.
     """
 
     equal: KeyInterval
@@ -117,7 +117,7 @@ class _Bounds(NamedTuple):
 
 
 def build_prefix_range(prefix: bytes) -> KeyInterval:
-    """Return the range of all keys that begin with some complete fields."""
+    """Return the range of all keys that start with `prefix`, which must consist of complete fields."""
     return KeyInterval(prefix, prefix + AFTER_PREFIX)
 
 
@@ -127,7 +127,7 @@ def is_single_value(key_range: KeyInterval) -> bool:
 
 
 def merge_ranges(ranges: Iterable[KeyInterval]) -> list[KeyInterval]:
-    """Return the union of ranges: ascending, without overlaps and empty ranges."""
+    """Return the union of the ranges as a sorted list, without overlapping or empty ranges."""
     merged: list[KeyInterval] = []
     for key_range in sorted(ranges):
         if merged and key_range.begin < merged[-1].end:
@@ -143,12 +143,15 @@ def _intersect_ranges(left: Sequence[KeyInterval], right: Sequence[KeyInterval])
     j = 0
     while i < len(left) and j < len(right):
         common.append(KeyInterval(max(left[i].begin, right[j].begin), min(left[i].end, right[j].end)))
-        i, j = (i + 1, j) if left[i].end < right[j].end else (i, j + 1)
+        if left[i].end < right[j].end:
+            i += 1
+        else:
+            j += 1
     return merge_ranges(common)
 
 
 def widen_number(number: Any) -> tuple[float, float]:
-    """Return bounds for all numbers that can equal this one after either was rounded to a FLOAT.
+    """Return an interval that contains every number that could equal this one after rounding to a FLOAT.
 
     Raises:
         OverflowError: the number or a bound is not finite.
@@ -161,13 +164,13 @@ def widen_number(number: Any) -> tuple[float, float]:
 
 
 def find_type_problem(index_field: IndexField, class_name: str, schema: Schema) -> str | None:
-    """Return why the keys of a field may compare in another way than its values in a class, or None."""
+    """Return why a field's index keys may compare differently from its values in this class, or None if they agree."""
     if index_field.key_type not in _TYPE_GROUPS:
-        return f"keys of type {index_field.key_type} do not compare as their values do"
+        return f"keys of type {index_field.key_type} compare differently from their values"
     for name in schema.get_subclass_names(class_name):
         declared = schema.find_property(name, index_field.name)
         if declared is None:
-            return f"{index_field.name} has no property, so its values may have any type"
+            return f"{index_field.name} is not a declared property, so its values may have any type"
         if index_field.by == IndexField.BY_VALUE and declared.type.upper() not in _TYPE_GROUPS[index_field.key_type]:
             return f"{index_field.name} is a {declared.type}, but its keys are of type {index_field.key_type}"
         item_type = "LINK" if declared.type.upper().startswith("LINK") else declared.linked_type.upper()
@@ -179,30 +182,34 @@ def find_type_problem(index_field: IndexField, class_name: str, schema: Schema) 
 class KeyRangeBuilder:
     """Computes key ranges for the conditions of one query on a class.
 
-    Args:
-        class_name: the target of the query.
-        schema: the definition of the database.
-        context: that of the running statement. None for EXPLAIN, which reads no records.
+    `context` is used to evaluate constants. It is None for EXPLAIN, which must not read records.
     """
 
     def __init__(self, class_name: str, schema: Schema, context: EvaluationContext | None) -> None:
         self._class_name = class_name
         self._schema = schema
         self._context = context
-        # By the identity of the expression. Several indexes may have the same field.
+        # Evaluated constants by `id(expression)`. They are cached because several indexes may cover the same field.
         self._constants: dict[int, Any] = {}
-        # Why conditions gave no ranges.
+        # The reasons why conditions could not be turned into ranges.
         self.problems: list[str] = []
 
     def build_ranges(self, condition: Expression | None, index_field: IndexField) -> list[KeyInterval] | None:
-        """Return ascending ranges with a key of each record that matches. None: the condition allows any key."""
+        """Return sorted key ranges that cover every matching record, or None if the field is unrestricted.
+
+        AND intersects the ranges of its operands, and OR unites them. A predicate that cannot safely use the index
+        is treated as unrestricted, and the reason is added to `problems`.
+        """
         match condition:
             case And(operands):
                 parts = [part for operand in operands if (part := self.build_ranges(operand, index_field)) is not None]
-                common = parts[0] if parts else None
-                # Different items of one collection may satisfy the conditions.
-                for part in parts[1:] if index_field.by == IndexField.BY_VALUE else ():
-                    common = _intersect_ranges(common or (), part)
+                if not parts:
+                    return None
+                common = parts[0]
+                # Do not intersect for a collection, because a different item may satisfy each operand.
+                if index_field.by == IndexField.BY_VALUE:
+                    for part in parts[1:]:
+                        common = _intersect_ranges(common, part)
                 return common
             case Or(operands):
                 union: list[KeyInterval] = []
@@ -221,6 +228,11 @@ class KeyRangeBuilder:
     def _build_predicate_ranges(
         self, condition: Expression | None, index_field: IndexField
     ) -> list[KeyInterval] | None:
+        """Return the key ranges for one IS NULL, BETWEEN or comparison, or None if it does not restrict the field.
+
+        Raises:
+            _UnusableCondition: the predicate tests the field, but the index could miss matching records.
+        """
         name = index_field.name
         by_value = index_field.by == IndexField.BY_VALUE
         match condition:
@@ -232,29 +244,32 @@ class KeyRangeBuilder:
                 if _INDEXED_BY.get(operator) != index_field.by:
                     return None
                 if operator is Comparator.CONTAINS_VALUE:
-                    raise _UnusableCondition("it omits the values of names that begin with @")
-                if operator is not Comparator.IN:
-                    return self._build_comparison_ranges(index_field, operator, self._evaluate(operand))
-                values = self._evaluate(operand, is_list=True)
-                if values is not _UNKNOWN and get_type(values) is ValueType.SET and None in values:
-                    raise _UnusableCondition("a set with null finds null")
-                items = [values] if values is _UNKNOWN else map(unwrap_column, list_values(values))
-                self._check_field(index_field, needs_order=False)
-                return [part for item in items for part in self._build_equal_ranges(index_field, item)]
+                    raise _UnusableCondition("it omits map values whose keys begin with @")
+                if operator is Comparator.IN:
+                    return self._build_membership_ranges(index_field, self._evaluate(operand, is_list=True))
+                return self._build_comparison_ranges(index_field, operator, self._evaluate(operand))
+            # The field is on the right, as in `5 < age`.
             case Comparison(operator, operand, Field(field)) if field == name and by_value and operator in _MIRRORED:
                 value = self._evaluate(operand)
                 group = _TYPE_GROUPS.get(index_field.key_type, ())
-                kinds = NUMBER_TYPES if index_field.key_type in NUMBER_TYPES else group
-                if value is not _UNKNOWN and get_type(value) not in kinds:
+                compatible_types = NUMBER_TYPES if index_field.key_type in NUMBER_TYPES else group
+                if value is not _UNKNOWN and get_type(value) not in compatible_types:
                     raise _UnusableCondition(f"{name} is converted to the type of the value on its left")
                 return self._build_comparison_ranges(index_field, _MIRRORED[operator], value)
         return None
+
+    def _build_membership_ranges(self, index_field: IndexField, values: Any) -> list[KeyInterval]:
+        if values is not _UNKNOWN and get_type(values) is ValueType.SET and None in values:
+            raise _UnusableCondition("IN with a set that contains null also matches null values")
+        items = [values] if values is _UNKNOWN else map(unwrap_column, list_values(values))
+        self._check_field(index_field, needs_order=False)
+        return [part for item in items for part in self._build_equal_ranges(index_field, item)]
 
     def _build_comparison_ranges(self, index_field: IndexField, operator: Comparator, value: Any) -> list[KeyInterval]:
         needs_order = operator in _MIRRORED and operator is not Comparator.EQUAL
         self._check_field(index_field, needs_order=needs_order)
         if value is None and operator is not Comparator.EQUAL:
-            raise _UnusableCondition(f"{operator} null may find null")
+            raise _UnusableCondition(f"`{operator} null` may match null values")
         if not needs_order:
             return self._build_equal_ranges(index_field, value)
         bounds = self._locate_constant(index_field, value, needs_order=True)
@@ -274,12 +289,14 @@ class KeyRangeBuilder:
 
     def _build_between_ranges(self, index_field: IndexField, low: Any, high: Any) -> list[KeyInterval]:
         self._check_field(index_field, needs_order=True)
-        first, last = (self._locate_constant(index_field, bound, needs_order=True) for bound in (low, high))
+        first = self._locate_constant(index_field, low, needs_order=True)
+        last = self._locate_constant(index_field, high, needs_order=True)
         ranges = [KeyInterval(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
-        for bound in (low, high) if index_field.key_type in NUMBER_TYPES else ():
-            # For a value that is an integer, BETWEEN drops the fraction of its bounds.
-            if bound is not _UNKNOWN and get_type(bound) in FRACTION_KEY_TYPES:
-                ranges += self._build_equal_ranges(index_field, int(bound))
+        if index_field.key_type in NUMBER_TYPES:
+            for bound in (low, high):
+                # When it tests an integer, BETWEEN truncates fractional bounds.
+                if bound is not _UNKNOWN and get_type(bound) in FRACTION_KEY_TYPES:
+                    ranges += self._build_equal_ranges(index_field, int(bound))
         return ranges
 
     def _check_field(self, index_field: IndexField, *, needs_order: bool) -> None:
@@ -288,7 +305,7 @@ class KeyRangeBuilder:
         if problem := find_type_problem(index_field, self._class_name, schema):
             raise _UnusableCondition(problem)
         if index_field.key_type == "LINK" and needs_order:
-            raise _UnusableCondition("a link that is stored without its type compares as a text")
+            raise _UnusableCondition("a link that is stored without its type compares as a string")
         if index_field.key_type != "STRING":
             return
         if to_lower_case(index_field.collate) == "ci":
@@ -303,7 +320,7 @@ class KeyRangeBuilder:
         key_field = KeyField(index_field.key_type, to_lower_case(index_field.collate) == "ci")
         try:
             if get_type(value) not in SCALAR_TYPES:
-                raise ValueError  # noqa: TRY301  as a conversion reports it
+                raise ValueError  # noqa: TRY301  handled like a failed conversion
             if key_field.key_type in NUMBER_TYPES:
                 return _locate_number(key_field, value)
             if key_field.key_type in TIME_TYPES:
@@ -322,15 +339,19 @@ class KeyRangeBuilder:
         return value
 
     def _compute_constant(self, expression: Expression) -> Any:
+        """Evaluate an operand once for the whole query. Under EXPLAIN, return _UNKNOWN if that could read records.
+
+        Raises:
+            _UnusableCondition: the operand is not constant, or its evaluation fails.
+        """
         if isinstance(expression, Literal) and type(expression.value) in (int, str):
             return expression.value
         parts = list(walk_expression(expression))
-        if any(
-            isinstance(part, Field)
-            or (isinstance(part, FunctionCall) and to_lower_case(part.name) not in _STABLE_FUNCTIONS)
-            for part in parts
-        ):
-            raise _UnusableCondition("the value may differ from record to record")
+        for part in parts:
+            is_volatile_call = isinstance(part, FunctionCall) and to_lower_case(part.name) not in _STABLE_FUNCTIONS
+            if isinstance(part, Field) or is_volatile_call:
+                raise _UnusableCondition("the value may differ from record to record")
+
         context = self._context
         if context is None:
             if any(isinstance(part, Subquery | MemberAccess | Subscript) for part in parts):
@@ -341,29 +362,30 @@ class KeyRangeBuilder:
             evaluate = compile_expression(expression, context)
             return context.links.compute_with_links(lambda: evaluate(ComputedRow({})))
         except (UnfitValue, StatementNotSupported):
-            # The scan fails only if a record gets this far in the condition.
+            # Do not fail the query here, because a scan would fail only if some record reaches this operand.
             raise _UnusableCondition("the value cannot be computed") from None
 
 
-# --- constants among the keys. These functions raise ValueError or ArithmeticError if they cannot tell.
+# --- locating constants in the key space. These functions raise ValueError or ArithmeticError if that is impossible.
 
 
 def _build_exact_bounds(key: bytes) -> _Bounds:
-    return _Bounds(build_prefix_range(key), key, key + AFTER_PREFIX)
+    return _Bounds(equal=build_prefix_range(key), below_end=key, above_begin=key + AFTER_PREFIX)
 
 
 def _build_wide_bounds(begin: bytes, end: bytes) -> _Bounds:
-    return _Bounds(KeyInterval(begin, end), end, begin)
+    """Return bounds for a constant whose key is only known to lie between `begin` and `end`."""
+    return _Bounds(equal=KeyInterval(begin, end), below_end=end, above_begin=begin)
 
 
 def _encode_integer_bound(key_field: KeyField, number: int) -> bytes:
-    """Return the lowest key for integers from `number`, which need not fit the type."""
-    limit = 1 << INTEGERS[key_field.key_type] - 1
+    """Return the lowest key of any integer >= `number`, which may be out of range for the key type."""
+    limit = 1 << (INTEGERS[key_field.key_type] - 1)
     return ALL_VALUES.end if number >= limit else encode_key([key_field], [max(number, -limit)])
 
 
 def _locate_integers(key_field: KeyField, low: int, high: int, *, is_exact: bool) -> _Bounds:
-    limit = 1 << INTEGERS[key_field.key_type] - 1
+    limit = 1 << (INTEGERS[key_field.key_type] - 1)
     begin = _encode_integer_bound(key_field, low)
     if is_exact and -limit <= low < limit:
         return _build_exact_bounds(begin)
@@ -392,17 +414,18 @@ def _locate_time(key_field: KeyField, value: Any, schema: Schema) -> _Bounds:
     time_ms = to_milliseconds(convert(value, ValueType.DATETIME, zone))
     if zone is UTC:
         return _locate_integers(key_field, time_ms, time_ms, is_exact=True)
-    # A day without a time zone is the midnight of UTC or of the database, depending on the other operand.
-    low, high = sorted((time_ms, to_milliseconds(value) if get_type(value) is ValueType.DATE else time_ms))
+    # A DATE has no time zone. It means midnight in UTC or in the database's zone, depending on the other operand.
+    utc_ms = to_milliseconds(value) if get_type(value) is ValueType.DATE else time_ms
+    low, high = sorted((time_ms, utc_ms))
+    bounds = _locate_integers(key_field, low, high, is_exact=low == high)
     midnights = [(time_ms // _DAY_MS + days) * _DAY_MS for days in (0, 1)]
-    return _locate_integers(key_field, low, high, is_exact=low == high)._replace(
-        exceptions=[_locate_integers(key_field, midnight, midnight, is_exact=True).equal for midnight in midnights]
-    )
+    exceptions = [_locate_integers(key_field, midnight, midnight, is_exact=True).equal for midnight in midnights]
+    return bounds._replace(exceptions=exceptions)
 
 
 def _locate_other_value(key_field: KeyField, by: int, value: Any, *, needs_order: bool) -> _Bounds:
     key_type = ValueType(key_field.key_type)
-    # The nodes do not check the types of items, so an item may not convert the constant as its key type does.
+    # Nodes do not validate item types, so comparing with an item may convert the constant to another type than the key.
     if by != IndexField.BY_VALUE and get_type(value) is not key_type:
         raise ValueError
     key = convert(value, key_type)
@@ -413,7 +436,7 @@ def _locate_other_value(key_field: KeyField, by: int, value: Any, *, needs_order
             # No stored record has this link. It may be the temporary id of a record in a transaction.
             return _build_wide_bounds(VALUE, VALUE)
     if by == IndexField.BY_MAP_KEY and str(key).startswith("@"):
-        raise _UnusableCondition("it omits names that begin with @")
+        raise _UnusableCondition("it omits map keys that begin with @")
     if needs_order and is_string(key) and max(key, default="") >= "\ud800":
-        raise _UnusableCondition("its keys sort by code point, but the comparison with this text by UTF-16 units")
+        raise _UnusableCondition("its keys sort by code point, but this string is compared by UTF-16 units")
     return _build_exact_bounds(encode_key([key_field], [key]))

@@ -1,7 +1,8 @@
-"""The LET of a query: decides which variables are computed once, and which for each row. This module does no I/O.
+"""Analyzes a query's LET clause for the planner. This module does no I/O.
 
-A subquery with `$parent.$current` becomes a variable of the row too. It is planned again with the values of each row,
-so it can use indexes, although the planner knows no variables.
+A *global variable* does not depend on the current row, and is computed once. A *row variable* is computed for each
+row. A correlated subquery, which uses `$parent.$current`, is also turned into a row variable. It is replanned with
+each row's values substituted, so that it can use indexes even though index selection only handles constants.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from quiesce.sql.syntax import (
 from quiesce.sql.variables import bind_current_row, replace_column, walk_syntax_tree
 from quiesce.unicode import to_lower_case
 
-# Each variable, column of UNWIND and subquery is one more step that holds a batch of rows, and frames on the stack.
+# Each variable, UNWIND column and subquery adds a pipeline step, which holds a batch of rows and some stack frames.
 MAX_QUERY_STEPS = 100
 
 
 def check_query_steps(select: Select) -> None:
-    """Check the size of a query with LET, UNWIND or `$parent`. Raises StatementTooLarge."""
+    """Raise StatementTooLarge if a query that uses LET, UNWIND or `$parent` has too many steps."""
     selects = (node for node in walk_syntax_tree(select) if isinstance(node, Select))
     if sum(1 + len(part.lets) + len(part.unwind) for part in selects) > MAX_QUERY_STEPS:
         raise reasons.statement_too_large(
@@ -41,7 +42,7 @@ def check_query_steps(select: Select) -> None:
 
 
 def is_correlated(expression: Expression) -> bool:
-    """Return whether an expression is a subquery that reads the row of its query."""
+    """Return whether an expression is a subquery that references the outer query's row."""
     return (
         isinstance(expression, Subquery) and bind_current_row(expression.select, ComputedRow({})) != expression.select
     )
@@ -62,7 +63,7 @@ def list_global_variables(select: Select) -> list[QueryVariable]:
     by_name: dict[str, QueryVariable] = {}
     for position, let in enumerate(select.lets):
         if any(earlier.name == let.name for earlier in select.lets[:position]):
-            raise InvalidRequest(detail=f"LET defines {let.name} again: choose another name")
+            raise InvalidRequest(detail=f"LET defines {let.name} twice; choose a different name")
         if not any(_reads_row(part, by_name) for part in walk_expression(let.expression)):
             by_name[let.name] = let
     return list(by_name.values())
@@ -78,13 +79,13 @@ def _reads_row(part: Expression, global_names: Container[str]) -> bool:
 
 
 def extract_correlated_subqueries(select: Select) -> Select:
-    """Return a query in which each correlated subquery is a variable of its own."""
+    """Move each correlated subquery into its own LET variable, and reference that variable in its place."""
     lets: list[QueryVariable] = []
 
     def define_variable(part: Expression) -> Expression | None:
         if not is_correlated(part):
             return None
-        # Without backticks, no statement can spell this name.
+        # The space avoids collisions, because a statement could only spell this name with backticks.
         lets.append(QueryVariable(f"$subquery {len(lets)}", part))
         return Field(lets[-1].name)
 
@@ -92,13 +93,13 @@ def extract_correlated_subqueries(select: Select) -> Select:
         return replace_subexpressions(expression, define_variable)
 
     for let in select.lets:
-        # This may add variables, which come first.
+        # `extract` appends any new variables first, so that they are defined before this one uses them.
         expression = let.expression if isinstance(let.expression, Subquery) else extract(let.expression)
         lets.append(QueryVariable(let.name, expression))
     select = replace(
         select,
         projections=tuple(replace_column(column, extract(column.expression)) for column in select.projections),
-        where=select.where and extract(select.where),
+        where=None if select.where is None else extract(select.where),
         group_by=tuple(map(extract, select.group_by)),
         order_by=tuple(replace(key, expression=extract(key.expression)) for key in select.order_by),
     )
@@ -106,6 +107,6 @@ def extract_correlated_subqueries(select: Select) -> Select:
 
 
 def uses_variables(expression: Expression, aliases: Container[str | None] = ()) -> bool:
-    """Return whether an expression reads a variable of the row, or one of some columns."""
+    """Return whether an expression references a row variable, or one of the given column aliases."""
     names = (part.name for part in walk_expression(expression) if isinstance(part, Field))
     return any(name.startswith("$") or name in aliases for name in names)

@@ -11,7 +11,7 @@ from quiesce.records.schema import Schema
 from quiesce.sql.rows import ComputedRow
 from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition
 
-# OrientDB's record of the schema has the position in this list in the place of a type.
+# OrientDB's schema record stores each type as its position in this list.
 _TYPE_NAMES = (
     "BOOLEAN", "INTEGER", "SHORT", "LONG", "FLOAT", "DOUBLE", "DATETIME", "STRING", "BINARY", "EMBEDDED",
     "EMBEDDEDLIST", "EMBEDDEDSET", "EMBEDDEDMAP", "LINK", "LINKLIST", "LINKSET", "LINKMAP", "BYTE", "TRANSIENT", "DATE",
@@ -31,7 +31,9 @@ def describe_metadata(name: str, schema: Schema) -> ComputedRow:
         case "indexmanager":
             columns = {"indexes": EmbeddedSet(_describe_index(index, schema) for index in database.indexes)}
         case _:
-            raise StatementNotSupported(what=f"metadata:{name[:50]}", instead=": there are schema and indexmanager")
+            raise StatementNotSupported(
+                what=f"metadata:{name[:50]}", instead=": use metadata:schema or metadata:indexmanager"
+            )
     return ComputedRow(columns, database.ByteSize())
 
 

@@ -1,8 +1,9 @@
 """Evaluates a path such as `outE('Knows')[since > 2000].inV()` item by item, so that a LIMIT can stop it.
 
-Each step of such a path treats the items of a collection independently. So a collection can be cut into pieces of one
-item, and the ordinary evaluator applies the next step to each piece. The pieces of the last step, joined together, are
-the value of the whole path. A step fetches the linked records for a batch of pieces with one request.
+`expand()` and TRAVERSE use this module. Each step of such a path treats the items of a collection independently, so
+a collection can be split into one-item *pieces*, and the ordinary evaluator applies the next step to each piece.
+Concatenating the pieces from the last step gives the value of the whole path. Each step fetches the linked records
+for a batch of pieces in one request.
 """
 
 from __future__ import annotations
@@ -28,16 +29,16 @@ from quiesce.sql.expressions.graph import (
 from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow, split_into_batches
 from quiesce.unicode import to_lower_case
 
-# Each step nests a few generators. The earlier steps of a longer path are evaluated as a whole, to bound the stack.
+# Each step nests a few generators. To bound the stack depth, the earlier steps of a longer path are evaluated eagerly.
 _MAX_STEPS = 8
 # Stands for the result of the previous step.
 _INPUT = syntax.Field("input")
 
 
 class PathPiece(NamedTuple):
-    """A part of the value of a path: a list with one item of a collection, or a whole value that is no collection."""
+    """Part of a path's value: either one collection item wrapped in a list, or an entire non-collection value."""
 
-    # The position in its batch of the row at which the path began.
+    # The index, within its batch, of the row from which the path started.
     origin: int
     value: Any
     size: int = 0
@@ -47,12 +48,12 @@ _Step: TypeAlias = Callable[[Iterator[PathPiece]], Iterator[PathPiece]]
 
 
 class PathReader:
-    """Evaluates one expression for batches of rows. An expression that is no path is evaluated as a whole.
+    """Evaluates one expression lazily for batches of rows. An expression that is not a path is evaluated eagerly.
 
     Args:
         expression: the argument of `expand`, or a step of TRAVERSE.
-        context: the context of the expression.
-        expected_rows: how many rows the query probably needs, which is the size of the first requests. 0: all rows.
+        context: the context in which to evaluate it.
+        expected_rows: an estimate of the rows needed, which sets the size of the first requests. 0 means all rows.
     """
 
     def __init__(self, expression: syntax.Expression, context: EvaluationContext, expected_rows: int) -> None:
@@ -61,7 +62,7 @@ class PathReader:
         self._steps = self._compile_path(expression, _MAX_STEPS)
 
     def read_pieces(self, rows: Sequence[SqlRow]) -> Iterator[PathPiece]:
-        """Yield the pieces of the value of each row, in order."""
+        """Evaluate the path for each row, and yield the resulting pieces in order."""
         pieces: Iterator[PathPiece] = (PathPiece(origin, row) for origin, row in enumerate(rows))
         for step in self._steps:
             pieces = step(pieces)
@@ -80,10 +81,10 @@ class PathReader:
         return apply_step
 
     def _follow_edges(self, pieces: Iterator[PathPiece]) -> Iterator[PathPiece]:
-        """Replace each piece, which is a link and its direction, with the vertex at the other end."""
+        """Replace each piece, whose value is an (edge id, direction) pair, with the vertex at the edge's other end."""
         for batch in split_into_batches(pieces, self._expected_rows, FETCH_IDS):
             edges = self._context.links.read_records([piece.value[0] for piece in batch])
-            # A list, so that no edges stay in memory while the later steps run.
+            # Build a list first, so that the edge records are not kept in memory while the later steps run.
             yield from [
                 PathPiece(origin, [get_neighbor(edge, direction)])
                 for (origin, (_, direction), _), edge in zip(batch, edges, strict=True)
@@ -91,28 +92,36 @@ class PathReader:
             ]
 
     def _compile_path(self, expression: syntax.Expression, max_steps: int) -> list[_Step]:
-        """Return the steps of a path. The first takes a row, and each other one a piece of the previous result."""
+        """Compile a path into a pipeline. The first step takes rows, and each later step the previous step's pieces.
+
+        This recurses from the end of the path, at most `max_steps` times. Whatever remains, or cannot be applied item
+        by item, becomes a single step that uses the ordinary evaluator.
+        """
         match expression:
             case syntax.FunctionCall(name, arguments) if steps := self._compile_vertex_function(name, arguments):
                 return [_select_records, *steps]
             case syntax.MethodCall(base, name, arguments) if max_steps and (
                 steps := self._compile_vertex_function(name, arguments)
             ):
-                cut_maps = self._build_step(lambda value: _cut_value(unwrap_map(value)))
-                return [*self._compile_path(base, max_steps - 1), cut_maps, *steps]
+                split_maps = self._build_step(lambda value: _split_value(unwrap_map(value)))
+                return [*self._compile_path(base, max_steps - 1), split_maps, *steps]
             case syntax.MethodCall() | syntax.MemberAccess() | syntax.Subscript() if max_steps and (
                 _treats_items_independently(expression)
             ):
                 evaluate_step = compile_expression(replace(expression, base=_INPUT), self._context)
-                step = self._build_step(lambda value: _cut_value(evaluate_step(ComputedRow({_INPUT.name: value}))))
+                step = self._build_step(lambda value: _split_value(evaluate_step(ComputedRow({_INPUT.name: value}))))
                 return [*self._compile_path(expression.base, max_steps - 1), step]
             case syntax.Field(name) if not name.startswith(("$", "@")):
-                return [self._build_step(lambda row: _cut_field(row, name))]
+                return [self._build_step(lambda row: _split_field(row, name))]
         evaluate = compile_expression(expression, self._context)
-        return [self._build_step(lambda row: _cut_value(evaluate(row)))]
+        return [self._build_step(lambda row: _split_value(evaluate(row)))]
 
     def _compile_vertex_function(self, name: str, arguments: Sequence[syntax.Expression]) -> list[_Step]:
-        """Return the steps of a function such as out() or inE() with constant labels. Other calls have none."""
+        """Compile a call such as `out('Knows')` or `inE()` into steps that stream a vertex's edge links.
+
+        out(), in() and both() get a second step, which follows each edge to the neighboring vertex. The result is
+        empty for any other function, or if the edge labels are not literals.
+        """
         name = to_lower_case(name)
         directions = EDGE_DIRECTIONS.get(name) or NEIGHBOR_DIRECTIONS.get(name)
         if directions is None or not all(isinstance(argument, syntax.Literal) for argument in arguments):
@@ -122,7 +131,7 @@ class PathReader:
         links = self._context.links
 
         def iterate_edges(value: Any) -> Iterator[tuple[RID, str]]:
-            # The link cache fetches a missing record only during the call, not while its result is iterated.
+            # Resolve the vertices now, because cache misses are only handled during this call, not during iteration.
             vertices = list(resolve_records(value, links))
             return (
                 (link, direction)
@@ -144,7 +153,7 @@ def read_all_fields(rows: Sequence[SqlRow]) -> Iterator[PathPiece]:
     """Yield the pieces of all fields of each row, for `TRAVERSE *`."""
     for origin, row in enumerate(rows):
         for name in row:
-            yield from (PathPiece(origin, value) for value in _cut_field(row, name))
+            yield from (PathPiece(origin, value) for value in _split_field(row, name))
 
 
 def _treats_items_independently(step: syntax.MethodCall | syntax.MemberAccess | syntax.Subscript) -> bool:
@@ -158,12 +167,12 @@ def _treats_items_independently(step: syntax.MethodCall | syntax.MemberAccess | 
             return isinstance(key, syntax.CONDITIONS)
 
 
-def _cut_field(row: SqlRow, name: str) -> Iterable[Any]:
+def _split_field(row: SqlRow, name: str) -> Iterable[Any]:
     links = row.stream_links(name) if isinstance(row, RecordRow) else None
-    return _cut_value(row.get(name)) if links is None else ([link] for link in links)
+    return _split_value(row.get(name)) if links is None else ([link] for link in links)
 
 
-def _cut_value(value: Any) -> Iterable[Any]:
+def _split_value(value: Any) -> Iterable[Any]:
     return ([item] for item in list_items(value)) if is_collection(value) else [value]
 
 

@@ -1,4 +1,8 @@
-"""Plans queries: decides which records to read. This module does no I/O. index_choice.py chooses the indexes."""
+"""The query planner, which decides where a query's rows come from, and the output of EXPLAIN.
+
+A `QueryPlan` pairs a SELECT with a *row source*, such as a class scan or another plan, and queries.py executes it.
+Indexes are chosen later, by index_choice.py. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ MAX_SORT_ROWS = 100_000
 
 @dataclass(frozen=True, slots=True)
 class ScanClass:
-    """The records of a class and its sub-classes. Indexes may narrow the scan when it runs."""
+    """The records of a class and its subclasses. Indexes may narrow the scan at execution time."""
 
     name: str
 
@@ -71,7 +75,7 @@ class ScanCluster:
 
 @dataclass(frozen=True, slots=True)
 class ReadRecords:
-    """Records by their ids. With `clusters`, records of other record clusters are skipped."""
+    """Records fetched by id. If `clusters` is set, ids outside these record clusters are skipped."""
 
     ids: tuple[RID, ...]
     clusters: frozenset[int] | None = None
@@ -86,7 +90,7 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class CountRecords:
-    """The number of records. The record clusters count their records, so none is read. `column` names the result."""
+    """A record count, taken from the record clusters' counters without a scan. `column` is the result's name."""
 
     clusters: tuple[int, ...]
     column: str
@@ -101,7 +105,7 @@ class SubqueryRows:
 
 @dataclass(frozen=True, slots=True)
 class FollowLinks:
-    """The records of a plan, and those that they lead to."""
+    """TRAVERSE: the records of the `start` plan, and the records reachable from them."""
 
     start: QueryPlan
     target: TraverseTarget
@@ -121,21 +125,21 @@ class ReadMetadata:
 
 @dataclass(frozen=True, slots=True)
 class GlobalVariables:
-    """Variables that are computed once. With their values, the query is planned again, so they can use indexes."""
+    """Variables that are computed once. The query is then replanned with their values, so that it can use indexes."""
 
     lets: tuple[QueryVariable, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RowVariables:
-    """The rows of another query, each with the variables of the LET of this query."""
+    """The rows of another plan, each extended with this query's LET variables."""
 
     plan: QueryPlan
 
 
 @dataclass(frozen=True, slots=True)
 class UnwoundRows:
-    """The rows of another query, once for each item in some of its columns."""
+    """UNWIND: the rows of another plan, repeated for each item in the given columns."""
 
     plan: QueryPlan
     columns: tuple[str, ...]
@@ -178,18 +182,17 @@ class QueryPlan:
 
     @property
     def needed_row_count(self) -> int:
-        """How many matching rows of the source give the whole result: the first in `source_order`. 0: all of them."""
+        """How many matching source rows, taken in `source_order`, are enough for the result. 0 means all rows."""
         select = self.select
         # Every other clause may merge, drop or multiply rows.
-        has_other_clauses = Select() != replace(
-            select, projections=(), target=None, where=None, order_by=(), skip=0, limit=None
-        )
+        other_clauses = replace(select, projections=(), target=None, where=None, order_by=(), skip=0, limit=None)
+        has_other_clauses = other_clauses != Select()
         if select.limit is None or has_other_clauses or self.is_aggregating or self.expand_argument is not None:
             return 0
         return select.skip + select.limit
 
     def estimate_needed_rows(self, outer_estimate: int) -> int:
-        """Guess how many rows the query reads, from its LIMIT and the guess of the query around it. 0: all rows."""
+        """Estimate how many rows the query reads, from its LIMIT and the outer query's estimate. 0 means all rows."""
         limits = [limit for limit in (self.select.limit, outer_estimate) if limit]
         if not limits or self.select.order_by or self.is_aggregating:
             return 0
@@ -197,7 +200,7 @@ class QueryPlan:
 
     @property
     def source_order(self) -> list[Ordering]:
-        """ORDER BY, with each alias replaced by the expression that it names."""
+        """The ORDER BY keys, with each column alias replaced by its expression."""
         aliases = {projection.alias: projection.expression for projection in self.select.projections}
         return [
             replace(ordering, expression=aliases.get(ordering.expression.name, ordering.expression))
@@ -215,14 +218,14 @@ def _find_expand_argument(select: Select) -> Expression | None:
 
 
 def plan_query(select: Select, schema: Schema) -> QueryPlan:
-    """Return the plan of a query.
+    """Build the execution plan for a SELECT.
 
-    Variables that are the same for all rows come first, because the plan depends on their values. The next cases each
-    split one step off the query and plan the rest, so they go from the last step to the first: UNWIND, `expand` of an
-    aggregate, the variables of each row. A query without such steps only needs its source.
+    Variables that are the same for all rows are handled first, because the plan depends on their values. Each of the
+    next cases splits one step off the query and plans the rest recursively, so they appear in reverse execution order:
+    UNWIND, `expand` of an aggregate, then per-row variables. A query without these steps only needs a row source.
 
     Raises:
-        UnknownClass, UnknownRecordCluster, UnknownIndex: the query names something that does not exist.
+        UnknownClass, UnknownRecordCluster, UnknownIndex: the query references something that does not exist.
         IndexNotBuilt, IndexNotMaintained, IndexNotInSnapshot: the query reads an index that cannot be used.
     """
     has_variables = has_query_variables(select)
@@ -243,7 +246,7 @@ def plan_query(select: Select, schema: Schema) -> QueryPlan:
 
 
 def _plan_unwind(select: Select, schema: Schema) -> QueryPlan:
-    """As in OrientDB: UNWIND comes after the columns, and before ORDER BY, SKIP and LIMIT."""
+    """Plan UNWIND. As in OrientDB, it runs after the projection, and before ORDER BY, SKIP and LIMIT."""
     if select.distinct:
         raise StatementNotSupported(what="DISTINCT with UNWIND", instead=": put one of them into a subquery")
     _check_order_uses_columns(select)
@@ -253,7 +256,7 @@ def _plan_unwind(select: Select, schema: Schema) -> QueryPlan:
 
 
 def _check_order_uses_columns(select: Select) -> None:
-    """Refuse an order by other fields. The unwound rows no longer have them, so it would have no effect."""
+    """Reject ORDER BY on a field that is not selected. It would have no effect, because the unwound rows omit it."""
     has_all_fields = any(projection.expression in (Star(), Field("@this")) for projection in select.projections)
     if has_all_fields or not select.projections or _find_expand_argument(select) is not None:
         return
@@ -261,11 +264,13 @@ def _check_order_uses_columns(select: Select) -> None:
     for key in select.order_by:
         for part in walk_expression(key.expression):
             if isinstance(part, Field) and part.name not in columns and not part.name.startswith("$"):
-                raise StatementNotSupported(what=f"ORDER BY `{part.name}` with UNWIND", instead=": make it a column")
+                raise StatementNotSupported(
+                    what=f"ORDER BY `{part.name}` with UNWIND", instead=": add the field to the SELECT list"
+                )
 
 
 def _plan_expanded_aggregate(select: Select, argument: Expression, schema: Schema) -> QueryPlan:
-    """Plan `expand(set(links))` and the like: the aggregate comes first."""
+    """Plan a query such as `expand(set(links))`: compute the aggregate in a subquery, then expand its result."""
     values = Select(
         (Projection(argument, "value"),), select.target, select.where, group_by=select.group_by, lets=select.lets
     )
@@ -278,17 +283,22 @@ def _expand(value: Expression) -> Select:
 
 
 def _plan_row_variables(select: Select, schema: Schema) -> QueryPlan:
-    """Compute the variables for as few rows as possible: the clauses that do not use them come first."""
+    """Plan a query with per-row variables, so that they are computed for as few rows as possible.
+
+    Conditions that use no variables are pushed down into an inner query. So are ORDER BY and LIMIT, if the outer
+    query neither drops nor adds rows, and the sort keys use no variables or aliases.
+    """
     conditions = split_conjuncts(select.where)
-    early = Select(
-        target=select.target, where=_join_conjuncts([part for part in conditions if not uses_variables(part)])
-    )
-    late = QueryPlan(replace(select, where=_join_conjuncts(list(filter(uses_variables, conditions)))), EmptyRow())
+    inner_where = _join_conjuncts([part for part in conditions if not uses_variables(part)])
+    outer_where = _join_conjuncts([part for part in conditions if uses_variables(part)])
+    inner = Select(target=select.target, where=inner_where)
+    outer = QueryPlan(replace(select, where=outer_where), EmptyRow())
+
     aliases = {column.alias for column in select.projections}
-    keeps_rows = not (late.select.where or select.distinct or late.is_aggregating or late.expand_argument)
+    keeps_rows = not (outer_where or select.distinct or outer.is_aggregating or outer.expand_argument)
     if keeps_rows and select.limit and not any(uses_variables(key.expression, aliases) for key in select.order_by):
-        early = replace(early, order_by=select.order_by, limit=select.skip + select.limit)
-    return replace(late, source=RowVariables(plan_query(early, schema)))
+        inner = replace(inner, order_by=select.order_by, limit=select.skip + select.limit)
+    return replace(outer, source=RowVariables(plan_query(inner, schema)))
 
 
 def _join_conjuncts(conditions: list[Expression]) -> Expression | None:
@@ -296,11 +306,12 @@ def _join_conjuncts(conditions: list[Expression]) -> Expression | None:
 
 
 def plan_target(target: Target, where: Expression | None, schema: Schema) -> QueryPlan:
-    """Return a plan that finds the records for a change."""
+    """Return a plan that finds a target's matching records, for example for UPDATE or DELETE."""
     return QueryPlan(Select(target=target, where=where), _choose_source(target, where, schema))
 
 
 def _choose_source(target: Target, where: Expression | None, schema: Schema) -> RowSource:
+    """Return the row source for a FROM target. A class is read by id instead of scanned if WHERE fixes `@rid`."""
     match target:
         case ClassTarget(name):
             name = schema.get_class(name).name
@@ -327,6 +338,7 @@ def _choose_source(target: Target, where: Expression | None, schema: Schema) -> 
 
 
 def _plan_count(select: Select, schema: Schema) -> CountRecords | None:
+    """Plan an unfiltered `SELECT count(*)` on a class or record cluster. Return None for any other query."""
     if select.where is not None or select.group_by or len(select.projections) != 1:
         return None
     expression = select.projections[0].expression
@@ -346,6 +358,7 @@ def _plan_count(select: Select, schema: Schema) -> CountRecords | None:
 
 
 def _plan_rid_lookup(class_name: str, where: Expression | None, schema: Schema) -> ReadRecords | None:
+    """Plan a read by id if the condition requires `@rid = #…` or `@rid IN [#…]`. Otherwise return None."""
     for condition in split_conjuncts(where):
         match condition:
             case Comparison(Comparator.IN, Field("@rid"), ListLiteral(items)):
@@ -364,7 +377,10 @@ def _plan_rid_lookup(class_name: str, where: Expression | None, schema: Schema) 
 
 
 def explain_plan(plan: QueryPlan, schema: Schema, *, sort_rows: int) -> list[str]:
-    """Return the lines that EXPLAIN prints, in OrientDB's wording."""
+    """Return a plan's EXPLAIN output in OrientDB's wording: the row source, then each clause in execution order.
+
+    `sort_rows` is the maximum number of rows that ORDER BY may keep in memory.
+    """
     select = plan.select
     lines = _explain_source(plan, schema)
     if isinstance(plan.source, CountRecords | GlobalVariables):
@@ -400,7 +416,7 @@ def _explain_global_variables(select: Select, lets: tuple[QueryVariable, ...], s
     lines = ["+ ONCE", f"  {format_lets(lets)}"]
     if find_variable_names(select.target) & {let.name for let in lets}:
         return [*lines, "+ FETCH FROM VARIABLE (the other steps are planned with its value)"]
-    # The values are not known yet. In the condition, the expressions show which index they can use.
+    # The values are not known yet. Substitute their defining expressions, to show which index the condition can use.
     constants = {Field(let.name): let.expression for let in lets if not find_variable_names(let.expression)}
     where = select.where and replace_subexpressions(
         select.where, lambda part: constants.get(part) if isinstance(part, Field) else None
@@ -410,6 +426,7 @@ def _explain_global_variables(select: Select, lets: tuple[QueryVariable, ...], s
 
 
 def _explain_source(plan: QueryPlan, schema: Schema) -> list[str]:  # noqa: C901  one case for each source
+    """Return the EXPLAIN lines that describe where a plan's rows come from, including any nested plans."""
     match plan.source:
         case ScanClass(name):
             can_stop_early = plan.needed_row_count > 0

@@ -1,4 +1,8 @@
-"""Executes queries. Rows stream from the source through the condition to the result, and memory use is bounded."""
+"""Executes the query plans that planner.py builds.
+
+Rows stream through a pipeline of generators: source, WHERE, projection or aggregation, DISTINCT, ORDER BY, and
+finally SKIP and LIMIT. Stages that must buffer rows are bounded by `MemoryLimits`.
+"""
 
 from __future__ import annotations
 
@@ -75,17 +79,17 @@ from quiesce.unicode import to_lower_case
 SizedRow = TypeVar("SizedRow", bound=SqlRow)
 # A row of the result, and its sort keys.
 KeyedRow: TypeAlias = tuple[SqlRow, list[Any]]
-# What a column or a record id counts in the size of a row, besides the texts and collections in it.
+# The fixed overhead that a column or record id adds to a row's size, excluding its strings and collections.
 _COLUMN_BYTES = 100
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryLimits:
-    """Limits for the rows, and for the bytes of records, that a statement may keep in memory."""
+    """Limits on the number and total size of the rows that a statement may keep in memory."""
 
     rows: int = MAX_SORT_ROWS
     body_bytes: int = 256 << 20
-    # Why the rows are in memory, for the error.
+    # Why the rows are buffered, as shown in the error message.
     purpose: str = "ordering, grouping or comparing them"
 
     def check(self, row_count: int, size_bytes: int = 0) -> None:
@@ -121,25 +125,32 @@ class MemoryLimits:
 
 
 def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[SqlRow], SqlRow]:
-    """Return a function that turns a row into a row of the result. Without projections it returns the row unchanged."""
+    """Compile a SELECT list into a function that maps a source row to a result row.
+
+    If the list is empty or just `@this`, rows pass through unchanged. A `*` copies all fields of the source row and,
+    for a record, adds `@rid`, `@version` and `@class`.
+    """
     if not projections or [projection.expression for projection in projections] == [Field("@this")]:
         return lambda row: row
-    columns = [
-        (None, None)
-        if isinstance(projection.expression, Star)
-        else (get_column_name(projection), compile_expression(projection.expression, context))
-        for projection in projections
-    ]
-    has_star = (None, None) in columns
+
+    # The name and evaluator of each column, or None for `*`.
+    columns: list[tuple[str, Evaluator] | None] = []
+    for projection in projections:
+        if isinstance(projection.expression, Star):
+            columns.append(None)
+        else:
+            columns.append((get_column_name(projection), compile_expression(projection.expression, context)))
+    has_star = None in columns
 
     def project_row(row: SqlRow) -> SqlRow:
         values: dict[str, Any] = {}
-        for name, evaluate in columns:
-            if name is None or evaluate is None:
+        for column in columns:
+            if column is None:
                 values.update(row.items())
                 if isinstance(row, RecordRow):
                     values |= {"@rid": row.rid, "@version": row.version, "@class": row.class_name}
             else:
+                name, evaluate = column
                 values[name] = context.meter.count_value(evaluate(row))
         column_bytes = context.meter.computed_bytes + _COLUMN_BYTES * len(values)
         return ComputedRow(values, row.size if has_star else min(row.size, column_bytes))
@@ -150,7 +161,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
 def sort_and_limit_rows(
     rows: Iterator[KeyedRow], select: Select, limits: MemoryLimits, zone: tzinfo = UTC
 ) -> Iterator[SqlRow]:
-    """Yield the rows of the result after DISTINCT, ORDER BY, SKIP and LIMIT. `zone` is that of the database."""
+    """Apply DISTINCT, ORDER BY, SKIP and LIMIT to the rows. `zone` is the database's time zone."""
     if select.distinct:
         rows = _deduplicate_rows(rows, limits, zone)
     if select.order_by:
@@ -212,10 +223,11 @@ class QueryExecutor:
         self._decoder = RowDecoder(view.schema)
 
     def build_context(self, node: Any) -> EvaluationContext:
-        """Return the context for the expressions of a statement. This executes its subqueries."""
+        """Run the subqueries within a syntax node, and return the context for evaluating its expressions."""
         subquery_rows = {}
         for select in find_subqueries(node):
-            rows = subquery_rows[select] = self._limits.collect_rows(map(_drop_fields, self._execute_lazily(select)))
+            rows = self._limits.collect_rows(map(_drop_fields, self._execute_lazily(select)))
+            subquery_rows[select] = rows
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
         return EvaluationContext(self.links, self._meter, self._schema, subquery_rows, self._regexes, self._now_ms)
@@ -224,7 +236,7 @@ class QueryExecutor:
         """Yield the rows of a query.
 
         Raises:
-            UnknownClass, UnknownIndex, ...: the query names something that does not exist.
+            UnknownClass, UnknownIndex, ...: the query references something that does not exist.
             StatementNotSupported, UnfitValue: a function is unknown, or a value cannot be computed.
             StatementTooLarge: the query would keep too many rows in memory.
         """
@@ -236,12 +248,10 @@ class QueryExecutor:
         return self._execute_plan(plan_query(select, self._schema), expected_rows)
 
     def _execute_plan(self, plan: QueryPlan, expected_rows: int = 0, *, decode_all: bool = False) -> Iterator[SqlRow]:
-        """Yield the rows of a planned query. The two hints change only its cost.
+        """Run a plan: read the matching rows, expand, project or aggregate them, then sort and limit the result.
 
-        Args:
-            plan: the query.
-            expected_rows: how many rows the caller probably reads. 0: all of them.
-            decode_all: the caller needs all fields of each record, so decoding them lazily would be a detour.
+        The two hints affect only performance. `expected_rows` is how many rows the caller is likely to read, or 0
+        for all. `decode_all` means that the caller needs every field, so lazy decoding would only add overhead.
         """
         select = plan.select
         if select.limit == 0:
@@ -250,11 +260,9 @@ class QueryExecutor:
             return self._execute_lazily(self.bind_global_variables(select, plan.source.lets), expected_rows)
         if isinstance(plan.source, CountRecords):
             count = self._schema.count_records(list(plan.source.clusters))
-            return sort_and_limit_rows(
-                iter([(ComputedRow({plan.source.column: Long(count)}), [])]),
-                replace(select, order_by=()),
-                self._limits,
-            )
+            count_row = ComputedRow({plan.source.column: Long(count)})
+            return sort_and_limit_rows(iter([(count_row, [])]), replace(select, order_by=()), self._limits)
+
         context = self.build_context(_list_expressions(select)).add_variables(select.lets)
         expected_rows = plan.estimate_needed_rows(expected_rows)
         rows = self._read_matching_rows(plan, context, expected_rows, decode_all=decode_all)
@@ -283,7 +291,11 @@ class QueryExecutor:
     def _read_stored_rows(
         self, plan: QueryPlan, source: ScanClass | ScanCluster, context: EvaluationContext, *, decode_all: bool
     ) -> Batches:
-        """Yield the matching records of a class or a record cluster, through an index or with a scan."""
+        """Yield batches of the matching records of a class or record cluster, using an index if one applies.
+
+        The condition is tested on the undecoded records, and only the matches become rows. With `decode_all` these
+        rows are fully decoded; otherwise only the fields that the query uses are.
+        """
         where = plan.select.where
         test_record = None if where is None else compile_record_test(where, context, self._decoder)
 
@@ -297,7 +309,9 @@ class QueryExecutor:
 
         if isinstance(source, ScanClass):
             row_count = plan.needed_row_count
-            choice = choose_indexes(source.name, where, plan.source_order if row_count else (), self._schema, context)
+            # Index order is only useful if a LIMIT can stop the read early.
+            order_by = plan.source_order if row_count else ()
+            choice = choose_indexes(source.name, where, order_by, self._schema, context)
             if choice.filters or choice.order:
                 select_records = partial(select_rows, decode_record if decode_all else self._decoder.build_lazy_row)
                 reader = ClassReader(self._view, source.name, select_records, row_count)
@@ -306,6 +320,7 @@ class QueryExecutor:
             batches = self._view.scan(class_name=source.name, limit=_compute_scan_limit(plan))
         else:
             batches = self._view.scan(cluster=source.id, limit=_compute_scan_limit(plan))
+
         build_result_row = decode_record if decode_all else choose_result_builder(plan, self._decoder)
         try:
             for batch in batches:
@@ -318,6 +333,7 @@ class QueryExecutor:
     # --- sources
 
     def _read_source(self, plan: QueryPlan, expected_rows: int) -> Batches:
+        """Yield the unfiltered rows of a plan's source in batches. Scans are handled by `_read_stored_rows` instead."""
         source: RowSource = plan.source
         match source:
             case ReadRecords(ids, clusters):
@@ -326,11 +342,10 @@ class QueryExecutor:
                 yield from split_into_batches(rows)
             case ReadIndex(name):
                 fields = self._schema.get_index(name).fields
+                zone = self._schema.time_zone
                 for entries in self._view.scan_index(name):
                     yield [
-                        ComputedRow(
-                            {"key": localize_times(decode_index_key(fields, key), self._schema.time_zone), "rid": rid}
-                        )
+                        ComputedRow({"key": localize_times(decode_index_key(fields, key), zone), "rid": rid})
                         for key, rid in entries
                     ]
             case SubqueryRows(subquery_plan):
@@ -351,7 +366,7 @@ class QueryExecutor:
     # --- variables
 
     def bind_global_variables(self, select: Select, lets: Sequence[QueryVariable]) -> Select:
-        """Compute some variables of a query, and return the query with their values in their places."""
+        """Evaluate the given LET variables once, and return the query with their values substituted."""
         variables: dict[str, Variable] = {}
         for let in lets:
             expression = bind_variables(let.expression, variables, parent=let)
@@ -370,7 +385,7 @@ class QueryExecutor:
         context = self.build_context(tuple(let for let in lets if not is_correlated(let.expression)))
         rows = self._execute_plan(plan)
         if any(is_correlated(let.expression) for let in lets):
-            # A view runs one scan at a time, and each subquery may need one.
+            # Buffer the outer rows, because a view runs only one scan at a time and each subquery may need its own.
             rows = iter(replace(self._limits, purpose="the subqueries with $parent").collect_rows(rows))
         for position, let in enumerate(lets):
             rows = self._add_row_variable(rows, let, context.add_variables(lets[:position]))
@@ -379,6 +394,7 @@ class QueryExecutor:
     def _add_row_variable(
         self, rows: Iterator[SqlRow], let: QueryVariable, context: EvaluationContext
     ) -> Iterator[SqlRow]:
+        """Evaluate one LET variable for each row, and yield a copy of the row with that variable attached."""
         values: Iterator[tuple[SqlRow, Any]]
         if isinstance(subquery := let.expression, Subquery) and is_correlated(subquery):
             names = {name for name, definition in context.variables.items() if isinstance(definition, Subquery)}
@@ -386,7 +402,7 @@ class QueryExecutor:
         else:
             values = self.links.compute_for_each(split_into_batches(rows), compile_expression(let.expression, context))
         for row, value in values:
-            # The variables of a row share one limit.
+            # All variables of a row share one size limit.
             meter = SizeMeter()
             variables = meter.count_value({**(row.variables or {}), let.name: value})
             extended_row: Any = copy(row)
@@ -395,7 +411,7 @@ class QueryExecutor:
             yield extended_row
 
     def _run_correlated(self, select: Select) -> list[Any]:
-        # The rows of its own subqueries are freed afterwards.
+        # Restore the byte count afterwards, because the rows of nested subqueries are freed when this query finishes.
         subquery_bytes = self._subquery_bytes
         rows = self._limits.collect_rows(map(_drop_fields, self._execute_lazily(select)))
         self._subquery_bytes = subquery_bytes
@@ -412,7 +428,7 @@ class QueryExecutor:
             yield from resolve_links(items, self.links, expected_rows)
 
     def add_computed_size(self, row: SizedRow) -> SizedRow:
-        """Return a row whose size is at least that of the values that were last computed."""
+        """Return the row, or a copy whose size is raised to cover the most recently computed values."""
         if self._meter.computed_bytes <= row.size:
             return row
         resized_row = copy(row)
@@ -435,9 +451,15 @@ class QueryExecutor:
         return (result for _, result in self.links.compute_for_each(rows, compute_result))
 
     def _aggregate_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
-        """Yield the result of each group, with its sort keys."""
+        """Run GROUP BY and the aggregate functions, and yield each group's result row with its sort keys.
+
+        Aggregate calls are first extracted from the SELECT list and ORDER BY. For `sum(price) * 2`, `price` is then
+        evaluated for each input row, the sum is accumulated for each group, and `* 2` is applied to the finished group.
+        """
         if not select.projections:
-            raise StatementNotSupported(what="GROUP BY without columns", instead=": name the columns after SELECT")
+            raise StatementNotSupported(what="GROUP BY without columns", instead=": list the columns after SELECT")
+
+        # The expressions that are evaluated once per group.
         extractor = AggregateExtractor()
         aliases = _collect_aliases(select)
         columns = [
@@ -447,8 +469,10 @@ class QueryExecutor:
         ordering = [
             extractor.extract_aggregates(_resolve_aliases(sort_key.expression, aliases)) for sort_key in select.order_by
         ]
-        results = [(name, compile_expression(expression, context)) for name, expression in columns]
-        orders = [compile_sort_value(expression, context) for expression in ordering]
+        column_evaluators = [(name, compile_expression(expression, context)) for name, expression in columns]
+        sort_evaluators = [compile_sort_value(expression, context) for expression in ordering]
+
+        # The expressions that are evaluated for each input row.
         keys = [compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by]
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
@@ -461,29 +485,32 @@ class QueryExecutor:
             return tuple(group_key), [evaluate(row) for evaluate in input_evaluators]
 
         def compute_result(group: SqlRow) -> KeyedRow:
-            values = {name: count_value(compute(group)) for name, compute in results}
-            sort_keys = [make_sort_key(count_value(order(group))) for order in orders]
+            values = {name: count_value(evaluate(group)) for name, evaluate in column_evaluators}
+            sort_keys = [make_sort_key(count_value(evaluate(group))) for evaluate in sort_evaluators]
             return ComputedRow(values, self._meter.computed_bytes), sort_keys
 
         inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
         groups = group_rows(inputs, aggregate_columns, self._limits.check, self.add_computed_size)
-        empty = True
+        has_groups = False
         for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
-            empty = False
+            has_groups = True
             yield result
-        if empty and not select.group_by and len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]:
-            # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
-            no_rows = RowGroup(ComputedRow({}), {aggregate_columns[0][1]: Long(0)}, 0)
-            yield self.links.compute_with_links(lambda: compute_result(no_rows))
+
+        # As in OrientDB, a lone count() returns a row even if no record matches. Other aggregates return no row.
+        is_lone_count = len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]
+        if is_lone_count and not has_groups and not select.group_by:
+            _, count_column = aggregate_columns[0]
+            empty_group = RowGroup(first=ComputedRow({}), results={count_column: Long(0)}, size=0)
+            yield self.links.compute_with_links(lambda: compute_result(empty_group))
 
 
 def _drop_fields(row: SqlRow) -> SqlRow:
-    """Return a row of a subquery as `rows_to_value` needs it: of a record, only the id."""
+    """Strip the fields from a subquery's record, because `rows_to_value` only needs its id."""
     return RecordRow(row.rid, row.version, Document(), size=_COLUMN_BYTES) if isinstance(row, RecordRow) else row
 
 
 def _unwind_column(rows: Iterable[SqlRow], name: str) -> Iterator[SqlRow]:
-    """Yield a row for each item of a column. As in OrientDB, it is no record, and an empty collection gives null."""
+    """Yield one row per item of a column. As in OrientDB, these are not records, and an empty collection gives null."""
     for row in rows:
         if not is_collection(collection := row.get(name)):
             yield row
@@ -498,8 +525,14 @@ def _unwind_column(rows: Iterable[SqlRow], name: str) -> Iterator[SqlRow]:
 
 def _expand_piece(piece: PathPiece) -> Iterator[SqlRow | RID]:
     value = piece.value
-    # As in OrientDB: a single value gives a row only if it is a record or a document.
-    for item in value if is_collection(value) else [value] * isinstance(value, RID | Document):
+    if is_collection(value):
+        items = value
+    elif isinstance(value, RID | Document):
+        items = [value]
+    else:
+        # As in OrientDB, any other single value produces no row.
+        return
+    for item in items:
         if isinstance(item, RID):
             yield item
         else:
@@ -527,7 +560,7 @@ def _collect_aliases(select: Select) -> dict[str, Expression]:
 
 
 def _resolve_aliases(expression: Expression, aliases: dict[str, Expression]) -> Expression:
-    """Return an expression with each alias replaced by the expression that it names."""
+    """Replace each column alias in an expression with that column's expression."""
     if not aliases:
         return expression
     return replace_subexpressions(expression, lambda part: aliases.get(part.name) if isinstance(part, Field) else None)

@@ -1,7 +1,7 @@
-"""Turns the records of a scan into rows, and decodes only the fields that the query uses.
+"""Converts scanned records to rows, decoding only the fields that the query uses.
 
-The condition runs on a row that has just the fields it names. Only a record that matches is decoded any further. The
-ordinary evaluator computes all expressions, so this module knows none of the rules of SQL.
+The WHERE condition runs on a partial row that contains just the fields that it references, and only matching records
+are decoded further. The ordinary evaluator computes all expressions, so this module contains no SQL semantics.
 """
 
 from __future__ import annotations
@@ -18,23 +18,27 @@ from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.stored_values import DECODING_ERRORS, MAX_FIELD_TYPES_BYTES, RowDecoder
 from quiesce.sql.reads.planner import QueryPlan
 from quiesce.sql.rows import SqlRow
-from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, walk_expression
+from quiesce.sql.syntax import Expression, Field, FunctionCall, Projection, Star, walk_expression
 from quiesce.unicode import to_lower_case
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 
 RowBuilder: TypeAlias = Callable[[ScannedRecord], SqlRow]
 # A class usually has few different values of `@fieldTypes`.
 _CACHED_LAYOUTS = 256
-# The parsers are cached for the life of the process, so their names must be short.
+# Parsers stay cached for the life of the process, so the total length of their field names is limited.
 _MAX_NAME_CHARACTERS = 2_000
-# Enough for the results of a condition for about 5,000 short values.
+# Enough to cache a condition's results for about 5,000 short values.
 _RESULT_CACHE_BYTES = 1 << 20
 _RESULT_ENTRY_BYTES = 150
 _encode_json = msgspec.json.encode
 
 
 class _PartialRow(dict[str, Any], SqlRow):  # type: ignore[misc]
-    """Some fields of a record. It is a dict, so that neither creating it nor reading a field runs Python code."""
+    """A subset of a record's fields. It is a dict, so that neither creating it nor reading a field runs Python code.
+
+    That makes it faster than the row from `RowDecoder.build_lazy_row`, but it has no record id, and its fields must
+    be known in advance.
+    """
 
     __slots__ = ("size",)
     rid = None
@@ -47,31 +51,32 @@ class _PartialRow(dict[str, Any], SqlRow):  # type: ignore[misc]
 
 
 def choose_result_builder(plan: QueryPlan, decoder: RowDecoder) -> RowBuilder:
-    """Return a function for the rows that a query needs after its condition. They may lack the ids of their records."""
-    select = plan.select
-    columns = [projection.expression for projection in select.projections]
-    if not columns or Star() in columns or plan.expand_argument is not None:
+    """Return the function that builds rows from matching records. The rows omit the record id unless it is needed."""
+    if plan.expand_argument is not None:
         return decoder.build_lazy_row
-    names = list_used_fields([*columns, *select.group_by, *(key.expression for key in select.order_by)])
+    select = plan.select
+    sort_keys = [key.expression for key in select.order_by]
+    names = list_result_fields(select.projections, [*select.group_by, *sort_keys])
     return decoder.build_lazy_row if names is None else _compile_partial_row(names, decoder)
 
 
 def compile_record_test(
     condition: Expression, context: EvaluationContext, decoder: RowDecoder
 ) -> Callable[[ScannedRecord], bool]:
-    """Return a function that tests whether a record matches a condition.
+    """Compile a condition into a test on undecoded records, which decodes only the fields that the condition uses.
 
-    Fields without an index, such as a status or a country, often have few values. So the function remembers its result
-    for the stored JSON of the fields that it uses, and gives that up if the values turn out to be too many.
+    Unindexed fields, such as a status or a country, often have few distinct values. The test therefore memoizes its
+    result by the raw JSON of those fields, and stops using the cache once it is full.
     """
     predicate = compile_condition(condition, context)
     names = list_used_fields([condition])
     if names is None:
         return lambda record: predicate(decoder.build_lazy_row(record))
     build_row = _compile_partial_row(names, decoder)
-    # A function such as uuid() may have another result for the same fields.
+    # Do not memoize calls, because a function such as uuid() can return different results for the same fields.
     if any(isinstance(part, FunctionCall) for part in walk_expression(condition)):
         return lambda record: predicate(build_row(record))
+
     extract_fields = _compile_parser(names)
     results: dict[tuple[int, bytes], bool] = {}
     free_bytes = _RESULT_CACHE_BYTES
@@ -84,19 +89,28 @@ def compile_record_test(
             fields_json = _encode_json(extract_fields(record.body))
         except DECODING_ERRORS:
             return predicate(build_row(record))
-        # The record cluster determines the properties.
+        # The record cluster is part of the key because it determines the class, and thus the property types.
         key = (record.cluster, fields_json)
         result = results.get(key)
         if result is None:
-            result = results[key] = predicate(build_row(record))
+            result = predicate(build_row(record))
+            results[key] = result
             free_bytes -= _RESULT_ENTRY_BYTES + len(fields_json)
         return result
 
     return test_record
 
 
+def list_result_fields(projections: Sequence[Projection], keys: Sequence[Expression] = ()) -> tuple[str, ...] | None:
+    """Return the fields that the result columns and any group or sort `keys` read, or None for the whole record."""
+    columns = [projection.expression for projection in projections]
+    if not columns or Star() in columns:
+        return None
+    return list_used_fields([*columns, *keys])
+
+
 def list_used_fields(expressions: Iterable[Expression]) -> tuple[str, ...] | None:
-    """Return the fields that some expressions may read besides the class, or None if they need the whole record."""
+    """Return the fields, other than `@class`, that the expressions may read, or None if they need the whole record."""
     parts = [part for expression in expressions for part in walk_expression(expression)]
     names = sorted({part.name for part in parts if isinstance(part, Field)} - {"@class"})
     if any(map(_needs_record, parts)) or sum(map(len, names)) > _MAX_NAME_CHARACTERS:
@@ -112,6 +126,10 @@ def _needs_record(part: Expression) -> bool:
 
 
 def _compile_partial_row(names: tuple[str, ...], decoder: RowDecoder) -> RowBuilder:
+    """Return a function that builds a row with only a record's class and the named fields.
+
+    It falls back to a lazy row if the record is not a document, or if its fields cannot be decoded individually.
+    """
     extract_fields = _compile_parser(names)
 
     @lru_cache(maxsize=_CACHED_LAYOUTS)
@@ -140,6 +158,6 @@ def _compile_partial_row(names: tuple[str, ...], decoder: RowDecoder) -> RowBuil
 
 @lru_cache(maxsize=256)
 def _compile_parser(names: tuple[str, ...]) -> Callable[[bytes], dict[str, Any]]:
-    """Return a parser for the class and the JSON of some fields. It skips all other fields without creating objects."""
+    """Return a parser that extracts the class and the raw JSON of the named fields, and skips all other fields."""
     annotations: dict[str, Any] = {"@class": str, "@fieldTypes": str, **dict.fromkeys(names, msgspec.Raw)}
     return msgspec.json.Decoder(cast("Any", TypedDict)("Fields", annotations, total=False)).decode

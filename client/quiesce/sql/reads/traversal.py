@@ -1,4 +1,4 @@
-"""TRAVERSE, breadth first. The links of a level are followed only as far as the rows of the next level are read."""
+"""Executes TRAVERSE breadth first. Links are followed lazily, as the rows of the next level are consumed."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ class Traversal:
 
     Args:
         target: the steps and the condition.
-        context: the context of their expressions.
-        check_memory: called with the number of record ids in memory.
-        expected_rows: how many rows the query probably needs, which is the size of the first requests. 0: all rows.
+        context: the context in which to evaluate them.
+        check_memory: called with the number of record ids in memory, to enforce the limit.
+        expected_rows: an estimate of the rows needed, which sets the size of the first requests. 0 means all rows.
     """
 
     def __init__(
@@ -61,7 +61,10 @@ class Traversal:
         self._visited: set[RID] = set()
 
     def read_batches(self, level: Iterator[list[SqlRow]]) -> Iterator[list[SqlRow]]:
-        """Yield the records of the first level, then the records that they lead to, and so on."""
+        """Yield the starting records in `level`, then the records that they link to, and so on, breadth first.
+
+        Each record is yielded at most once. Records that fail the WHILE condition are neither yielded nor followed.
+        """
         links = self._context.links
         for depth in count():
             predicate = compile_condition(_bind_depth(self._target.condition, depth), self._context)
@@ -83,11 +86,12 @@ class Traversal:
             level = resolve_links(self._find_next_rids(parent_rids), links, self._expected_rows)
 
     def _find_next_rids(self, parent_rids: list[RID]) -> Iterator[RID]:
-        """Yield each unvisited record that the parents lead to once, in the order of the parents and the steps."""
+        """Yield the ids of the unvisited records that the parents link to, once each, ordered by parent and step."""
         earlier_count = len(self._visited)
         frontier: set[RID] = set()
         for parents in resolve_links(parent_rids, self._context.links, self._expected_rows):
-            for piece in heapq.merge(*(read_step(parents) for read_step in self._steps), key=attrgetter("origin")):
+            pieces_by_step = (read_step(parents) for read_step in self._steps)
+            for piece in heapq.merge(*pieces_by_step, key=attrgetter("origin")):
                 for rid in find_links(piece.value):
                     if rid not in self._visited and rid not in frontier:
                         frontier.add(rid)
@@ -95,13 +99,14 @@ class Traversal:
                         yield rid
 
     def _can_reach_depth(self, depth: int) -> bool:
-        """Return whether records of this depth can be in the result. If not, their links need not be read."""
+        """Return whether records at this depth can be in the result. If not, the links to them need not be read."""
         if self._target.max_depth is not None and depth > self._target.max_depth:
             return False
         condition = _bind_depth(self._target.condition, depth)
-        if condition is None or any(
-            isinstance(part, Field | FunctionCall | Subquery) for part in walk_expression(condition)
-        ):
+        if condition is None:
+            return True
+        is_constant = not any(isinstance(part, Field | FunctionCall | Subquery) for part in walk_expression(condition))
+        if not is_constant:
             return True
         return compile_condition(condition, self._context)(ComputedRow({}))
 
@@ -115,7 +120,7 @@ def resolve_links(items: Iterable[SqlRow | RID], links: LinkCache, expected_rows
 
 
 def _limit_steps(steps: Sequence[Expression]) -> Iterator[Expression]:
-    """Yield a few steps that lead to the same records, because each separate step has its own memory limit."""
+    """Merge a long list of steps into a few equivalent ones, because each separate step has its own memory limit."""
     for is_star, group in groupby(dict.fromkeys(steps), lambda step: isinstance(step, Star)):
         if is_star or len(steps) <= _MAX_SEPARATE_STEPS:
             yield from group
@@ -125,7 +130,9 @@ def _limit_steps(steps: Sequence[Expression]) -> Iterator[Expression]:
 
 def _require_traversable(row: SqlRow) -> RecordRow:
     if not isinstance(row, RecordRow):
-        raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
+        raise StatementNotSupported(
+            what="TRAVERSE from rows that are not records", instead=": select whole records, or use expand()"
+        )
     return row
 
 
@@ -137,7 +144,7 @@ def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
 
 
 def find_links(value: Any) -> Iterator[RID]:
-    """Yield the links in a value, also those in collections and embedded documents."""
+    """Yield all links in a value, including links nested in collections and embedded documents."""
     if isinstance(value, RID):
         yield value
     elif isinstance(value, Mapping) or is_collection(value):

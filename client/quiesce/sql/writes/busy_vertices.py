@@ -1,8 +1,8 @@
-"""Lets UPDATE and DELETE VERTEX finish at a vertex that keeps getting edges.
+"""Prevents UPDATE and DELETE VERTEX from starving on a vertex to which other clients keep adding edges.
 
-New edges never conflict, but each raises the version of its vertices. A write that expects the version of a popular
-vertex could therefore fail at every attempt. After the first conflict, a statement that does not depend on the edges
-asks the node to compare the other fields instead.
+New edges never conflict, but each one increments the version of its vertices. A write that checks the version of a
+popular vertex could therefore fail on every attempt. After the first conflict, a statement that does not depend on
+the edges asks the node to compare the vertex's non-edge fields instead of its version.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quiesce.unicode import to_lower_case
 
 # These functions see only the values of their arguments. Unlike graph functions, they cannot load a record.
 _VALUE_FUNCTIONS = frozenset((*FUNCTIONS, *METHODS, *AGGREGATE_NAMES))
-# These nodes read nothing themselves. Their parts are checked separately.
+# These syntax nodes read no data themselves. Their children are checked separately.
 _NEUTRAL_SYNTAX = (
     *syntax.CONDITIONS,
     syntax.Arithmetic,
@@ -51,9 +51,9 @@ _NEUTRAL_SYNTAX = (
 
 
 def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence[RecordRow], schema: Schema) -> bool:
-    """Return whether a new or deleted edge at one of the records could change the effect or result of a statement.
+    """Return whether adding or deleting an edge of one of the records could change a statement's effect or result.
 
-    Syntax that is not known to be independent counts as dependent, which costs only further attempts.
+    The check is conservative: unrecognized syntax is treated as dependent, which only costs more retries.
     """
     documents = [record.document for record in records]
 
@@ -74,6 +74,7 @@ def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence
             case syntax.FunctionCall(name) | syntax.MethodCall(_, name):
                 return to_lower_case(name) not in _VALUE_FUNCTIONS
             case syntax.Returning(projections):
+                # Without columns, RETURN yields whole records, including their edge fields.
                 return not projections
             case syntax.Select(unwind=unwind):
                 return any(map(changes_with_edges, unwind))
@@ -83,7 +84,7 @@ def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence
 
 
 def _may_contain_edges(target: object, schema: Schema) -> bool:
-    """Return False only for a target without edges. `WHERE @rid NOT IN (SELECT in FROM Knows)` reads edges directly."""
+    """Return whether a target may contain edge records, as in `WHERE @rid NOT IN (SELECT in FROM Knows)`."""
     match target:
         case syntax.ClassTarget(name):
             # An unknown name may be a variable.
@@ -98,7 +99,7 @@ def _may_contain_edges(target: object, schema: Schema) -> bool:
 
 
 def allow_edge_changes(writes: Sequence[RecordWrite], view: DatabaseView) -> list[RecordWrite]:
-    """Return writes with the same effect that also succeed if the edges of their vertices have changed since `view`."""
+    """Return equivalent writes that succeed even if their vertices gained or lost edges since `view` was opened."""
     schema = view.schema
     vertex_writes = {
         write.rid: write for write in writes if is_vertex(write.rid, schema) and not write.unlinked and not write.unsafe
@@ -108,19 +109,21 @@ def allow_edge_changes(writes: Sequence[RecordWrite], view: DatabaseView) -> lis
     def is_deleted_by_node(write: RecordWrite) -> bool:
         return is_edge(write.rid, schema) and not deleted_rids.isdisjoint(get_ends(write.read_fields or {}).values())
 
-    return [
-        *(write for write in writes if write is not vertex_writes.get(write.rid) and not is_deleted_by_node(write)),
-        *(_expect_other_fields(vertex_writes[vertex.rid], vertex, schema) for vertex in view.get(list(vertex_writes))),
+    other_writes = [
+        write for write in writes if write is not vertex_writes.get(write.rid) and not is_deleted_by_node(write)
     ]
+    vertices = view.get(list(vertex_writes))
+    return other_writes + [_expect_other_fields(vertex_writes[vertex.rid], vertex, schema) for vertex in vertices]
 
 
 def _expect_other_fields(write: RecordWrite, vertex: RawRecord, schema: Schema) -> RecordWrite:
+    """Make a write conditional on the vertex's non-edge fields instead of on its version."""
     edge_fields = select_protected_fields(write.read_fields or vertex.document(), schema)
     body = write.body
     if body is not None:
         document = decode_document(body, where=vertex.rid)
         for name, links in edge_fields.items():
-            # A field that the statement has changed stays in the body, so that the node refuses it.
+            # An edge field that the statement changed stays in the body, so that the node rejects the write.
             if document.get(name) == links:
                 del document[name]
         body = encode_document(document)
@@ -128,5 +131,5 @@ def _expect_other_fields(write: RecordWrite, vertex: RawRecord, schema: Schema) 
 
 
 def _remove_fields(body: bytes, names: Container[str]) -> bytes:
-    """Return a body without some fields. The other values keep their bytes, because the node compares them."""
+    """Remove fields from a body. The other values are preserved byte for byte, because the node compares them."""
     return msgspec.json.encode({name: value for name, value in split_document(body).items() if name not in names})

@@ -1,7 +1,8 @@
 """Executes statements that change records, in batches of bounded size.
 
-Each batch is one write, which checks that the records that it has read are unchanged. After a conflict with another
-writer, the batch is computed again. Inside a transaction the writes are only staged, so there are no conflicts.
+Each batch is one atomic write, which succeeds only if its records are unchanged since they were read. After a
+conflict with another writer, the batch is reread and recomputed. A statement with several batches is not atomic as a
+whole. Inside a transaction the writes are only staged, so conflicts cannot occur until the commit.
 """
 
 from __future__ import annotations
@@ -58,22 +59,22 @@ from quiesce.sql.writes.graph import (
     RemovedLinks,
     check_ends_kept,
     list_edge_links,
-    names_edge_field,
     plan_detachment,
+    targets_edge_field,
 )
 from quiesce.sql.writes.returning import ReturnedRows
 from quiesce.sql.writes.upserts import KeyConflicts, plan_upsert
 from quiesce.unicode import to_lower_case
 
-# Records in one batch. Other writers wait for it, so the size is far below the limit of a write.
+# The size of one batch. It is far below the request limit, because other writers wait while a batch is applied.
 BATCH_RECORDS = 500
 BATCH_BYTES = 4 << 20
-# Edges of one vertex that one write deletes. The node refuses so many if their other vertices are large.
+# The most edges that one write deletes from a vertex. The node may still reject it if the neighbors are large.
 MAX_DETACHED_EDGES = 4_000
 
 
 class StatementProgress:
-    """Counts what a statement has written. As a context manager, it reports a failure after the first write.
+    """Counts a statement's writes. As a context manager, it wraps any failure after the first write in PartlyApplied.
 
     Raises:
         PartlyApplied: the block failed after records were changed.
@@ -91,12 +92,12 @@ class StatementProgress:
         if self.batches and isinstance(error, QuiesceError):
             raise PartlyApplied(applied=self.applied, cause=error.message().removesuffix(".")) from error
         if self.batches and isinstance(error, KeyboardInterrupt):
-            cause = "it was interrupted, and the batch under way may be applied or not"
+            cause = "it was interrupted, and the batch in progress may or may not have been applied"
             raise PartlyApplied(applied=self.applied, cause=cause) from None
 
 
 class _StatementReader:
-    """A statement on one view."""
+    """Evaluates the target and condition of an UPDATE or DELETE against one view."""
 
     def __init__(self, view: DatabaseView, statement: Update | Delete, now_ms: int) -> None:
         self.view = view
@@ -105,11 +106,11 @@ class _StatementReader:
 
     @cached_property
     def context(self) -> EvaluationContext:
-        """The results of the subqueries. They run on first use, because most batches of a graph do not need them."""
+        """The evaluation context. Building it runs the subqueries, so it is lazy: most graph batches do not need it."""
         return self.queries.build_context(self._statement)
 
     def find_matching_records(self) -> Iterator[RecordRow]:
-        """Yield each record of the target that matches the condition once. LIMIT is not applied."""
+        """Yield the target's matching records, without duplicates. LIMIT is not applied."""
         target = self._statement.target
         plan = plan_target(target, self._statement.where, self.view.schema)
         may_repeat = not isinstance(target, ClassTarget | ClusterTarget)
@@ -136,19 +137,19 @@ class _BatchPlan(NamedTuple):
     """The writes for a batch of records."""
 
     writes: list[RecordWrite]
-    # If it is not 0, the batch is one vertex. The writes delete so many of its edges, and it needs more writes.
+    # Nonzero for a single vertex with too many edges. The writes then delete this many edges, but not yet the vertex.
     detached_edges: int = 0
-    # Records of the batch that wait for the next write, because the new documents of the others have filled this one.
+    # Records that are postponed to the next write, because the other records' new documents filled this one.
     deferred_rids: frozenset[RID] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class _BatchedStatement:
-    """An UPDATE or a DELETE, and how it changes a batch of records."""
+    """An UPDATE or DELETE, with the function that computes its writes for a batch of records."""
 
     statement: Update | Delete
     plan_batch: Callable[[list[RecordRow], _StatementReader], _BatchPlan]
-    # A further condition, which counts before LIMIT.
+    # An additional filter, which is applied before LIMIT.
     is_selected: Callable[[RecordRow], bool] = lambda _: True
 
     @property
@@ -162,9 +163,10 @@ class _Batch(NamedTuple):
 
 
 def _split_into_batches(records: Iterable[RecordRow], count_writes: Callable[[RecordRow], int]) -> Iterator[_Batch]:
-    """Yield records in batches, one for each write. A record that needs many writes is alone in its batch."""
+    """Group records into batches that each fit in one request. A record that needs many writes gets its own batch."""
     batch: list[RecordRow] = []
-    write_count = size_bytes = 0
+    write_count = 0
+    size_bytes = 0
     for record in records:
         record_writes = count_writes(record)
         if batch and (write_count + record_writes > BATCH_RECORDS or size_bytes >= BATCH_BYTES):
@@ -182,7 +184,7 @@ def _split_into_batches(records: Iterable[RecordRow], count_writes: Callable[[Re
 class WriteExecutor:
     """Runs one statement that changes records.
 
-    The statement reads one view. If a record has changed since, its batch reads a new one.
+    The statement reads from one view. If a record was modified concurrently, its batch is reread from a new view.
     """
 
     def __init__(self, database: DatabaseAccess, progress: StatementProgress) -> None:
@@ -190,18 +192,18 @@ class WriteExecutor:
         self._progress = progress
         self._now_ms = read_clock_ms()
         self._removed_links = RemovedLinks()
-        # Only the cluster knows the work of a write, so these shrink after it has refused one.
+        # Only the cluster can determine the cost of a write, so these limits shrink whenever it rejects one.
         self._max_records = BATCH_RECORDS
         self._max_edges = MAX_DETACHED_EDGES
         self._returned: ReturnedRows | None = None
 
     def compute_returned_rows(self) -> list[SqlRow]:
-        """Return the rows of RETURN, after the statement has run. Without RETURN there are none."""
+        """Return the rows of the RETURN clause, or an empty list if there is none. Call this after the statement."""
         return [] if self._returned is None else self._returned.compute_rows()
 
     @contextmanager
     def _open_statement_view(self, statement: object) -> Iterator[DatabaseView]:
-        """Open the view of a statement that may have RETURN."""
+        """Open the statement's view, and prepare its RETURN clause if it has one."""
         with self._database.open_view() as view:
             if (returning := get_returning(statement)) is not None:
                 self._returned = ReturnedRows(returning, view.schema, self._database, self._now_ms)
@@ -210,7 +212,7 @@ class WriteExecutor:
     def _send_writes(
         self, records: list[RecordRow], writes: list[RecordWrite], *, continues: bool = False
     ) -> Sequence[tuple[RID, int]]:
-        """Apply writes as one. `records` are those that RETURN shows."""
+        """Apply the writes atomically. `records` are the records to include in the result of RETURN."""
         if self._returned is None:
             return self._database.write_records(writes, self._progress.statement_id, continues=continues)
         self._returned.check_memory(records, writes)
@@ -251,15 +253,19 @@ class WriteExecutor:
     def _create_records(
         self, documents: Sequence[Document], cluster: int, *, by_class: bool, unsafe: bool = False
     ) -> list[RecordRow]:
-        records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
-        writes = [
-            RecordWrite.store(record, record.document, unsafe=unsafe)._replace(
-                class_name=record.class_name if by_class else None
-            )
-            for record in records
-        ]
-        if not records:
+        """Create the documents in one write, and return them with their ids and versions.
+
+        With `by_class`, the node picks one of the class's record clusters instead of using `cluster`.
+        """
+        if not documents:
             return []
+        records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
+        writes = [RecordWrite.store(record, record.document, unsafe=unsafe) for record in records]
+        if by_class:
+            writes = [
+                write._replace(class_name=record.class_name) for record, write in zip(records, writes, strict=True)
+            ]
+
         written = self._send_writes(records, writes)
         self._progress.applied = len(records)
         self._progress.batches = 1
@@ -279,17 +285,17 @@ class WriteExecutor:
     # --- changes
 
     def update(self, statement: Update) -> int:
-        """Change the records that match, and return their number."""
+        """Update the matching records, and return how many were updated."""
         return self._write_in_batches(_BatchedStatement(statement, partial(_plan_update, statement)))
 
     def upsert(self, statement: Update) -> tuple[int, list[RecordRow]]:
-        """Change the record that matches, or create it. Return the number of records, and the new one."""
+        """Update the matching record, or create it. Return the number of affected records, and any new record."""
         conflicts = KeyConflicts()
         for _ in range(MAX_CONFLICT_RETRIES):
             try:
                 return self._upsert_once(statement)
             except DuplicateKey as error:
-                if not conflicts.note_race(error):
+                if not conflicts.register_conflict(error):
                     raise
         return self._upsert_once(statement)
 
@@ -307,9 +313,9 @@ class WriteExecutor:
         return 1, self._create_records([document], cluster, by_class=True, unsafe=unsafe)
 
     def delete(self, statement: Delete) -> int:
-        """Delete the records that match, and return their number.
+        """Delete the matching records, and return how many were deleted.
 
-        With a vertex, its edges are deleted. With an edge, the references in both of its vertices are removed.
+        Deleting a vertex also deletes its edges. Deleting an edge also removes the links to it from both vertices.
         """
 
         def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
@@ -324,7 +330,7 @@ class WriteExecutor:
         return self._write_in_batches(_BatchedStatement(statement, graph_planners.get(statement.kind, plan_batch)))
 
     def truncate(self, statement: Truncate) -> int:
-        """Delete all records of a class or record cluster, or some records by their ids."""
+        """Delete all records of a class or record cluster, or the records with the given ids."""
         target = statement.target
         if isinstance(target, ClassTarget) and not statement.polymorphic:
             with self._database.open_view() as view:
@@ -332,7 +338,10 @@ class WriteExecutor:
         return self.delete(Delete("", target, unsafe=statement.unsafe))
 
     def delete_edges_between(self, statement: DeleteEdgesBetween) -> int:
-        """Delete the edges between given vertices."""
+        """Run DELETE EDGE … FROM … TO …, and return the number of deleted edges.
+
+        The candidates come from the vertices' edge fields. Each one's class and endpoints are checked before deletion.
+        """
         with self._database.open_view() as view:
             schema = view.schema
             class_name = _resolve_graph_class(statement.class_name, "E", "edge", schema)
@@ -343,24 +352,30 @@ class WriteExecutor:
                 for endpoint in (statement.source, statement.destination)
             )
             edge_rids = _find_edge_rids(sources, destinations, class_name, queries, schema)
+
         allowed_ends = {name: set(rids) for name, rids in (("out", sources), ("in", destinations)) if rids is not None}
 
         def is_selected_edge(edge: RecordRow) -> bool:
-            return schema.is_subclass(edge.class_name or "", class_name) and all(
-                isinstance(end := edge.get(name), RID) and end in rids for name, rids in allowed_ends.items()
-            )
+            if not schema.is_subclass(edge.class_name or "", class_name):
+                return False
+            for direction, allowed_rids in allowed_ends.items():
+                end = edge.get(direction)
+                if not isinstance(end, RID) or end not in allowed_rids:
+                    return False
+            return True
 
         edges = Delete("EDGE", RecordTarget(tuple(edge_rids)), statement.where, statement.limit)
         return self._write_in_batches(_BatchedStatement(edges, _plan_edge_deletion, is_selected_edge))
 
     def _write_in_batches(self, batched: _BatchedStatement) -> int:
-        """Change the records that match, batch by batch, and return their number."""
+        """Apply the statement to the matching records batch by batch, and return how many were changed."""
         with self._open_statement_view(batched.statement) as view:
             return self._write_matching(batched, _StatementReader(view, batched.statement, self._now_ms))
 
     def _write_matching(self, batched: _BatchedStatement, reader: _StatementReader) -> int:
         def count_writes(record: RecordRow) -> int:
             links = list_edge_links(record.document, reader.view.schema) if batched.deletes_vertices else ()
+            # Each edge affects two more records: the edge itself, and the vertex at its other end.
             return 1 + 2 * len(links)
 
         records = islice(filter(batched.is_selected, reader.find_matching_records()), batched.statement.limit)
@@ -370,45 +385,59 @@ class WriteExecutor:
     def _write_batch(
         self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, is_last: bool
     ) -> int:
-        """Change the records of a batch that still match, and return their number."""
+        """Apply an UPDATE or DELETE to a batch of records, and return how many were changed.
+
+        This usually takes one write, but the loop repeats in these cases:
+
+        * After a conflict, the records are reread, and those that still match are retried with backoff.
+        * If a write is too large, the batch is sent in smaller chunks.
+        * A vertex with too many edges is detached over several writes before it is deleted.
+
+        `is_last` means that this is the statement's final batch.
+        """
         count = 0
         retry = 0
-        is_vertex_detached = False
-        while step := batch[: self._max_records]:
+        is_partly_detached = False
+        while chunk := batch[: self._max_records]:
             plan = None
+            # Deleting a vertex modifies its neighbors, so the statement's own earlier writes can make records stale.
+            may_be_stale = retry > 0 or (batched.deletes_vertices and self._progress.batches > 0)
             try:
-                # Earlier writes of the statement may have changed the vertices of this batch.
-                if retry or (batched.deletes_vertices and self._progress.batches):
+                if may_be_stale:
                     with self._database.open_view() as current_view:
                         current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
-                        records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
+                        records = self._recheck_batch(batched, chunk, current_reader, must_match=is_partly_detached)
                         plan = batched.plan_batch(records, current_reader)
+                        # Keep concurrently added edges from causing one conflict after another.
                         if retry and not depends_on_edges(batched.statement, records, current_view.schema):
                             plan = plan._replace(writes=allow_edge_changes(plan.writes, current_view))
                 else:
-                    records, plan = step, batched.plan_batch(step, reader)
-                count += self._write_plan(plan, records, is_last=is_last and len(step) == len(batch))
+                    records = chunk
+                    plan = batched.plan_batch(chunk, reader)
+                count += self._write_plan(plan, records, is_last=is_last and len(chunk) == len(batch))
             except CONFLICTS:
-                # Without a plan, the conflict is a vertex that no longer matches. A retry cannot change that.
+                # If there is no plan, a partly detached vertex no longer matches, which a retry cannot fix.
                 if plan is None or retry == MAX_CONFLICT_RETRIES:
                     raise
                 back_off_after_conflict(retry)
                 retry += 1
                 continue
             except BatchTooLarge:
-                if not self._try_shrink_writes(batched, plan, len(step)):
+                if not self._try_shrink_writes(batched, plan, len(chunk)):
                     raise
                 continue
+
             if batched.deletes_vertices:
                 self._removed_links.add_writes(plan.writes, reader.view.schema)
-            is_vertex_detached = bool(plan.detached_edges)
-            if not is_vertex_detached:
-                batch = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :]
+            is_partly_detached = plan.detached_edges > 0
+            if not is_partly_detached:
+                deferred_records = [record for record in chunk if record.rid in plan.deferred_rids]
+                batch = deferred_records + batch[len(chunk) :]
                 retry = 0
         return count
 
     def _write_plan(self, plan: _BatchPlan, records: list[RecordRow], *, is_last: bool) -> int:
-        """Send the writes for some records, and return how many of these records are done."""
+        """Send a plan's writes, and return how many of the `records` need no further write."""
         if not plan.writes:
             return 0
         done = [] if plan.detached_edges else [record for record in records if record.rid not in plan.deferred_rids]
@@ -418,7 +447,7 @@ class WriteExecutor:
         return len(done)
 
     def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan | None, record_count: int) -> bool:
-        """Halve the next writes of the statement, because one was too large. Return False if that is not possible."""
+        """Halve the size of later writes after one was rejected as too large. Return False if they cannot shrink."""
         if record_count > 1:
             self._max_records = record_count // 2
             return True
@@ -429,10 +458,13 @@ class WriteExecutor:
     def _recheck_batch(
         self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, must_match: bool
     ) -> list[RecordRow]:
-        """Read the records of a batch again. Those that another writer has changed stay only if they still match.
+        """Reread a batch from the reader's view, and return the current state of the records that still qualify.
+
+        Deleted records are dropped. The condition is rechecked only for records that another writer modified, not for
+        those that merely lost links through this statement's own deletions.
 
         Raises:
-            StaleVersion: with `must_match`, a record no longer matches.
+            StaleVersion: a record no longer matches, and `must_match` is set.
         """
         decoder = RowDecoder(reader.view.schema)
         matched = {record.rid: record for record in batch}
@@ -441,8 +473,9 @@ class WriteExecutor:
             record
             for record in records
             if record.version != matched[record.rid].version
-            and not self._removed_links.explain_change(matched[record.rid], record, reader.view.schema)
+            and not self._removed_links.accounts_for_change(matched[record.rid], record, reader.view.schema)
         ]
+
         matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
         rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}
         if must_match and rejected:
@@ -452,11 +485,12 @@ class WriteExecutor:
 
 
 def _plan_update(statement: Update, records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    """Compute an UPDATE's writes. Once they reach BATCH_BYTES, the remaining records are deferred to the next write."""
     schema = reader.view.schema
 
     def build_write(record: RecordRow) -> RecordWrite:
         if record.kind is RecordKind.BLOB:
-            raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
+            raise UnfitValue(detail=f"cannot update {record.rid}: it is a blob, which has no fields")
         document = build_updated_document(record, statement.changes, reader.context)
         check_ends_kept(record, document, schema)
         unsafe = _sets_edge_field(record.class_name, statement.changes, [record.document, document], schema)
@@ -473,8 +507,9 @@ def _plan_update(statement: Update, records: list[RecordRow], reader: _Statement
 
 
 def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor) -> list[Document]:
+    """Build the documents for CREATE EDGE: one edge from each source vertex to each destination vertex."""
     if any(assignment.path in (Field("out"), Field("in")) for assignment in statement.assignments):
-        raise UnfitValue(detail="SET cannot assign `out` or `in` of a new edge: FROM and TO give them")
+        raise UnfitValue(detail="SET cannot assign `out` or `in` on a new edge; specify its vertices with FROM and TO")
     context = queries.build_context(statement)
     sources = _evaluate_edge_endpoints(statement.source, context, queries)
     destinations = _evaluate_edge_endpoints(statement.destination, context, queries)
@@ -482,7 +517,8 @@ def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor)
         raise BatchTooLarge(size=edge_count, limit=BATCH_RECORDS, unit="edges in one statement")
 
     def build_edge(ends: dict[str, RID]) -> RecordRow:
-        # Each edge gets its own default values, such as a uuid. The ends come first, and CONTENT cannot replace them.
+        # Each edge gets its own defaults, such as a uuid.
+        # `ends` is merged twice, so that it comes first and also overrides CONTENT.
         fields = build_new_document(class_name, statement.assignments, statement.content, context)
         return RecordRow(NO_TARGET, 0, Document({"@class": class_name, **ends} | fields | ends))
 
@@ -496,7 +532,7 @@ def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor)
 def _sets_edge_field(
     class_name: str | None, changes: Iterable[UpdateAction], documents: Sequence[Document], schema: Schema
 ) -> bool:
-    return schema.is_subclass(class_name or "", "V") and names_edge_field(changes, documents, schema)
+    return schema.is_subclass(class_name or "", "V") and targets_edge_field(changes, documents, schema)
 
 
 def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
@@ -506,12 +542,15 @@ def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _Ba
 
 
 def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, max_edges: int) -> _BatchPlan:
+    """Plan the deletion of vertices and their edges. A lone vertex with over `max_edges` only loses that many edges."""
     schema = reader.view.schema
     for vertex in vertices:
         _check_record_class(vertex, "V", "vertex", schema)
     links = {vertex.rid: list_edge_links(vertex.document, schema) for vertex in vertices}
-    if len(vertices) == 1 and len(links[rid := vertices[0].rid]) > max_edges:
-        return _BatchPlan(plan_detachment({rid: links[rid][:max_edges]}, reader.view), detached_edges=max_edges)
+    if len(vertices) == 1:
+        rid = vertices[0].rid
+        if len(links[rid]) > max_edges:
+            return _BatchPlan(plan_detachment({rid: links[rid][:max_edges]}, reader.view), detached_edges=max_edges)
     return _BatchPlan([*plan_detachment(links, reader.view), *map(RecordWrite.delete, vertices)])
 
 
@@ -520,16 +559,14 @@ def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext,
     items = list_items(value) if is_collection(value) else [value]
     rids = [to_rid(item) for item in items]
     if any(rid is None for rid in rids):
-        raise UnfitValue(
-            detail="an edge leads from records to records; FROM and TO take record ids or a query of records"
-        )
+        raise UnfitValue(detail="FROM and TO of an edge must be record ids, or a query that returns records")
     return [rid for rid in rids if rid is not None]
 
 
 def _find_edge_rids(
     sources: list[RID] | None, destinations: list[RID] | None, class_name: str, queries: QueryExecutor, schema: Schema
 ) -> list[RID]:
-    """Return candidates for the edges between vertices. At least one of the two sides is given."""
+    """Return a superset of the ids of the edges between the vertices. At least one of the two sides must be given."""
 
     def list_edges(function_name: str, vertices: list[RID]) -> dict[RID, None]:
         return queries.links.compute_with_links(
@@ -553,46 +590,48 @@ def _require_record(row: SqlRow) -> RecordRow:
 
 
 def _resolve_class_and_cluster(class_name: str | None, cluster: str | None, schema: Schema) -> tuple[str | None, int]:
-    """Return the class and the record cluster of new records. The statement names at least one of them."""
+    """Return the class name and record cluster id for new records. At least one of the two must be specified."""
     if cluster is None:
         definition = schema.get_class(class_name or "")
         if not definition.HasField("default_cluster_id"):
-            raise InvalidRequest(detail=f"class `{definition.name}` is abstract and holds no records")
+            raise InvalidRequest(detail=f"class `{definition.name}` is abstract and cannot contain records")
         return definition.name, definition.default_cluster_id
     if class_name is not None:
         class_name = schema.get_class(class_name).name
     cluster_id = schema.get_cluster(cluster).id
     owner = schema.owners.get(cluster_id)
-    return class_name or (None if owner is None else owner.name), cluster_id
+    owner_name = None if owner is None else owner.name
+    return class_name or owner_name, cluster_id
 
 
 def _check_subclasses_empty(class_name: str, schema: Schema) -> None:
-    """Check that the sub-classes of a class have no records.
-
-    Raises:
-        UnfitValue: they have some.
-    """
+    """Raise UnfitValue if any subclass of the class contains records."""
     definition = schema.get_class(class_name)
     subclass_names = sorted(schema.get_subclass_names(definition.name) - {to_lower_case(definition.name)})
-    if subclass_names and schema.count_records(schema.list_cluster_ids(class_name)) > schema.count_records(
-        list(definition.cluster_ids)
-    ):
+    if not subclass_names:
+        return
+    total_count = schema.count_records(schema.list_cluster_ids(class_name))
+    own_count = schema.count_records(list(definition.cluster_ids))
+    if total_count > own_count:
         raise UnfitValue(
-            detail=f"class `{class_name}` has sub-classes with records ({', '.join(subclass_names)}): "
-            "TRUNCATE CLASS ... POLYMORPHIC removes theirs as well"
+            detail=f"class `{class_name}` has subclasses with records ({', '.join(subclass_names)}); "
+            "use TRUNCATE CLASS ... POLYMORPHIC to delete those records too"
         )
 
 
 def _resolve_graph_class(class_name: str, parent: str, element_kind: str, schema: Schema) -> str:
     name = schema.get_class(class_name).name
     if not schema.is_subclass(name, parent):
-        raise UnfitValue(detail=f"class `{name}` is not below {parent}, so its records are no {element_kind}s")
+        raise UnfitValue(detail=f"`{name}` is not a valid {element_kind} class, because it does not extend {parent}")
     return name
 
 
 def _check_record_class(record: RecordRow, parent: str, element_kind: str, schema: Schema) -> None:
     if record.class_name is None or not schema.is_subclass(record.class_name, parent):
-        raise UnfitValue(detail=f"{record.rid} is of class `{record.class_name or 'none'}`, which is no {element_kind}")
+        class_name = record.class_name or "none"
+        raise UnfitValue(
+            detail=f"{record.rid} is not a valid {element_kind}: its class `{class_name}` does not extend {parent}"
+        )
 
 
 def _check_no_vertices_or_edges(records: list[RecordRow], schema: Schema) -> None:
@@ -601,7 +640,7 @@ def _check_no_vertices_or_edges(records: list[RecordRow], schema: Schema) -> Non
             continue
         for parent, keyword in (("V", "VERTEX"), ("E", "EDGE")):
             if schema.is_subclass(record.class_name, parent):
-                description = f"{record.rid} is of class `{record.class_name}`"
                 raise UnfitValue(
-                    detail=f"{description}: use DELETE {keyword}, or UNSAFE, which breaks the links of the graph"
+                    detail=f"{record.rid} belongs to the graph class `{record.class_name}`: use DELETE {keyword}, or "
+                    "add UNSAFE to delete it anyway and leave dangling links"
                 )

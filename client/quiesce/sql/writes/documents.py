@@ -1,4 +1,7 @@
-"""Applies the clauses of INSERT and UPDATE to documents. A form that would have no effect here is refused."""
+"""Builds the documents for INSERT and UPDATE, by applying SET, INCREMENT, REMOVE, MERGE and CONTENT in memory.
+
+An unsupported form, such as a path into another record, raises an error instead of silently having no effect.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ from quiesce.sql.syntax import (
 from quiesce.sql.writes.properties import PropertyConverter, build_empty_collection, find_declared_property
 from quiesce.v1.databases_pb2 import PropertyDefinition
 
-# An assignment after the end of a list fills the gap with at most this many nulls.
+# Assigning past the end of a list pads it with at most this many nulls.
 MAX_LIST_GAP = 1_000
 # CONTENT and MERGE ignore these keys, so that they accept a record as it was read.
 _RECORD_ATTRIBUTES = ("@class", "@rid", "@version", "@type")
@@ -55,7 +58,7 @@ _RECORD_ATTRIBUTES = ("@class", "@rid", "@version", "@type")
 def build_new_document(
     class_name: str | None, assignments: tuple[Assignment, ...], content: Expression | None, context: EvaluationContext
 ) -> Document:
-    """Return a new document of a class, with the default values of its properties.
+    """Build a new document from its class's property defaults, then `content`, then the assignments.
 
     Raises:
         UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
@@ -73,7 +76,7 @@ def build_new_document(
 def build_updated_document(
     record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext
 ) -> Document:
-    """Return the document of a record after the changes of an UPDATE. Each change sees the result of the earlier ones.
+    """Return a copy of a record's document with an UPDATE applied. Each change sees the result of the earlier ones.
 
     Raises:
         UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
@@ -87,10 +90,10 @@ def build_updated_document(
 def build_upserted_document(
     class_name: str, equalities: tuple[Assignment, ...], changes: tuple[UpdateAction, ...], context: EvaluationContext
 ) -> Document:
-    """Return the document that UPSERT creates: the defaults, then the equalities of its WHERE, then its changes.
+    """Build the document that UPSERT creates: from the defaults, then the WHERE equalities, then the changes.
 
     Raises:
-        UnfitValue, StatementNotSupported: as for a new document and for an updated one.
+        UnfitValue, StatementNotSupported: see `build_new_document` and `build_updated_document`.
     """
     with PropertyConverter(context).build_document(class_name) as document:
         _apply_changes(_UnsavedRecordRow(NO_TARGET, 0, document), (SetFields(equalities), *changes), context)
@@ -105,6 +108,7 @@ class _UnsavedRecordRow(RecordRow):
 
 
 def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext) -> None:
+    """Apply the clauses of an UPDATE, in order, to the record's document in place."""
     document = record.document
     editor = _DocumentEditor(document, record, context)
     for change in changes:
@@ -129,10 +133,10 @@ def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context
 
 
 def _select_preserved_fields(document: Document, content: Mapping[str, Any], schema: Schema) -> dict[str, Any]:
-    """Return the fields that UPDATE ... CONTENT keeps, as in OrientDB.
+    """Return the fields that survive when UPDATE ... CONTENT replaces a document, as in OrientDB.
 
-    These are the edges of a vertex, both vertices of an edge, the fields of ORestricted, and properties with a default
-    value that the new content does not mention.
+    These are a vertex's edge fields, an edge's endpoints, the ORestricted fields, and any property that has a default
+    value and is missing from the new content.
     """
     class_name = document.class_name or ""
     names = [
@@ -164,7 +168,7 @@ class _DocumentEditor:
         return self._context.meter.count_value(compile_expression(expression, self._context)(self._row))
 
     def evaluate_content(self, content: Expression) -> dict[str, Any]:
-        """Return the fields of CONTENT or MERGE, with the types of their properties."""
+        """Evaluate the argument of CONTENT or MERGE, and convert its fields to their property types."""
         fields = self._evaluate(content)
         if not isinstance(fields, Mapping):
             raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
@@ -177,7 +181,7 @@ class _DocumentEditor:
     # --- paths
 
     def _split_path(self, path: Expression) -> tuple[Expression | None, Any]:
-        """Return the path of the container, which is None for the document itself, and the name or the position."""
+        """Split a path into its parent path and last key. The parent is None for a top-level field."""
         match path:
             case Field(name):
                 return None, name
@@ -185,10 +189,10 @@ class _DocumentEditor:
                 return base, name
             case Subscript(base, key) if not isinstance(key, CONDITIONS):
                 return base, self._evaluate(key)
-        raise StatementNotSupported(what=f"A change of `{format_expression(path)[:100]}`", instead="")
+        raise StatementNotSupported(what=f"Changing `{format_expression(path)[:100]}`", instead="")
 
     def _resolve_path(self, path: Expression | None) -> tuple[Any, PropertyDefinition | None]:
-        """Return the stored value that a path names, or None if there is none, and its property."""
+        """Return the value at a path and its declared property. Either is None if it does not exist."""
         if path is None:
             return self._document, None
         base, key = self._split_path(path)
@@ -199,7 +203,8 @@ class _DocumentEditor:
             return None, None
         if not _is_list_position(container, key):
             raise _build_path_error(path, container)
-        return container[key] if key < len(container) else None, None
+        item = container[key] if key < len(container) else None
+        return item, None
 
     # --- SET
 
@@ -210,7 +215,7 @@ class _DocumentEditor:
             expression = Arithmetic(assignment.operator[0], path, expression)
         is_compound = isinstance(expression, Arithmetic) and expression.operator != "||" and expression.left == path
         if is_compound and is_multi_value(self._evaluate(path)):
-            # OrientDB would replace the collection by a text or by null.
+            # OrientDB would overwrite the collection with a string or null.
             raise UnfitValue(
                 detail=f"`{format_expression(path)[:100]}` is a collection: add items with `||`, and remove them with "
                 "REMOVE"
@@ -218,19 +223,24 @@ class _DocumentEditor:
         return self._evaluate(expression)
 
     def assign(self, assignment: Assignment) -> None:
-        """Apply one assignment."""
+        """Apply `SET path = value` to a field, map entry or list item, converting the value to the declared type."""
         path = assignment.path
         base, key = self._split_path(path)
         value = self._evaluate_assigned_value(assignment)
         container, declared = self._resolve_path(base)
         if container is None and isinstance(base, Field):
-            # As in OrientDB: the property says which collection to create. Without one, `name[key]` creates a map.
-            container = build_empty_collection(declared) if declared else {} if isinstance(path, Subscript) else None
+            # As in OrientDB, create a missing collection from its property type.
+            # If the field is not a declared property, `name[key]` creates a map.
+            if declared:
+                container = build_empty_collection(declared)
+            elif isinstance(path, Subscript):
+                container = {}
             self._document[base.name] = container
+
         if isinstance(container, dict) and (is_string(key) or isinstance(key, int)):
             name = to_text(key)
             if name == "@class":
-                raise StatementNotSupported(what="A change of @class", instead="")
+                raise StatementNotSupported(what="Changing @class", instead="")
             if isinstance(container, Document):
                 if isinstance(assignment.value, Subquery) and assignment.operator == "=":
                     value = _unwrap_subquery(value, find_declared_property(container, name, self._context.schema))
@@ -246,7 +256,7 @@ class _DocumentEditor:
     # --- REMOVE
 
     def remove(self, path: Expression, value: Expression | None) -> None:
-        """Apply `REMOVE path` or `REMOVE path = value`. What does not exist is not an error."""
+        """Apply `REMOVE path` or `REMOVE path = value`. Removing something that does not exist is not an error."""
         if value is not None:
             self._remove_value(path, self._evaluate(value))
         elif isinstance(path, Subscript) and isinstance(path.key, CONDITIONS):
@@ -265,7 +275,7 @@ class _DocumentEditor:
         base, key = self._split_path(path)
         container, _ = self._resolve_path(base)
         if key == "@class":
-            raise StatementNotSupported(what="A change of @class", instead="")
+            raise StatementNotSupported(what="Changing @class", instead="")
         if isinstance(container, dict) and is_string(key):
             container.pop(key, None)
         elif _is_list_position(container, key):
@@ -277,7 +287,7 @@ class _DocumentEditor:
 
     def _remove_value(self, path: Expression, value: Any) -> None:
         container, _ = self._resolve_path(path)
-        # A row of a subquery stands for itself, and for its only column.
+        # A one-column subquery row matches either as a whole, or by its column value.
         values = [*value, *map(unwrap_column, value)] if is_collection(value) else [value]
         if get_type(container) is ValueType.MAP:
             for key in values:
@@ -300,9 +310,9 @@ def _is_list_position(container: Any, key: Any) -> bool:
 
 
 def _unwrap_subquery(rows: list[Any], declared: PropertyDefinition | None) -> Any:
-    """Return the value of a subquery for a property. For a property of one value, it is the only row, or null."""
+    """Adapt a subquery's rows to a property's type. A single-valued property gets the only row, or null if none."""
     if declared is not None and is_collection(build_empty_collection(declared)):
-        # A column of collections gives their items.
+        # A column that contains collections is flattened.
         items: list[Any] = []
         for row in rows:
             column = unwrap_column(row)
@@ -311,7 +321,7 @@ def _unwrap_subquery(rows: list[Any], declared: PropertyDefinition | None) -> An
     if declared is None or declared.type.upper() not in (*SCALAR_TYPES, "EMBEDDED"):
         return rows
     if len(rows) > 1:
-        raise UnfitValue(detail=f"property {declared.name} takes one value, but the subquery has {len(rows)} rows")
+        raise UnfitValue(detail=f"property {declared.name} takes one value, but the subquery returned {len(rows)} rows")
     row = next(iter(rows), None)
     column = unwrap_column(row)
     return row if declared.type.upper() == "EMBEDDED" and not isinstance(column, dict | None) else column
@@ -320,7 +330,10 @@ def _unwrap_subquery(rows: list[Any], declared: PropertyDefinition | None) -> An
 def _remove_items(collection: Any, is_removed: Callable[[Any], bool]) -> None:
     remaining_items = [item for item in collection if not is_removed(item)]
     collection.clear()
-    (collection.update if isinstance(collection, set) else collection.extend)(remaining_items)
+    if isinstance(collection, set):
+        collection.update(remaining_items)
+    else:
+        collection.extend(remaining_items)
 
 
 def _remove_first_item(collection: Any, value: Any) -> None:
@@ -337,5 +350,7 @@ def _remove_first_item(collection: Any, value: Any) -> None:
 def _build_path_error(path: Expression, container: Any) -> StatementNotSupported | UnfitValue:
     text = format_expression(path)[:100]
     if isinstance(container, RID):
-        return StatementNotSupported(what=f"A change of `{text}`", instead=f": it is in another record, {container}")
-    return UnfitValue(detail=f"`{text}` cannot be changed, because `{to_text(container)[:100]}` has no such part")
+        return StatementNotSupported(
+            what=f"Changing `{text}`", instead=f": it belongs to another record. Update {container} directly"
+        )
+    return UnfitValue(detail=f"cannot change `{text}`, because `{to_text(container)[:100]}` has no such field or item")

@@ -1,7 +1,8 @@
-"""The writes that delete vertices, and the explicit writes to edge fields.
+"""Graph helpers for write statements: identifying edge fields, and detaching vertices before they are deleted.
 
-The node adds and removes the links of an edge when the edge is created or deleted. It refuses to delete a vertex that
-still has edges, so the graph is whole after each write, whatever other clients do in the meantime.
+An *edge field*, such as `out_Knows`, lists a vertex's edges. The node updates these fields whenever an edge is created
+or deleted, and refuses to delete a vertex that still has edges. The graph is therefore consistent after every write,
+regardless of concurrent clients.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ DIRECTIONS = ("out", "in")
 
 
 def is_vertex(rid: RID, schema: Schema) -> bool:
-    """Return whether an id lies in a record cluster of a vertex class."""
+    """Return whether a record id belongs to a vertex class, judging by its record cluster."""
     return rid.cluster in schema.owners and schema.is_subclass(schema.owners[rid.cluster].name, "V")
 
 
 def is_edge(rid: RID, schema: Schema) -> bool:
-    """Return whether an id lies in a record cluster of an edge class."""
+    """Return whether a record id belongs to an edge class, judging by its record cluster."""
     return rid.cluster in schema.owners and schema.is_subclass(schema.owners[rid.cluster].name, "E")
 
 
@@ -49,7 +50,7 @@ def get_ends(edge: Mapping[str, Any]) -> dict[str, RID]:
 
 
 def list_field_links(value: Any) -> list[RID]:
-    """Return the links in the value of an edge field, without nulls and OrientDB's link to nothing, `#-1:-1`."""
+    """Return the links in an edge field's value, skipping nulls and OrientDB's null link, `#-1:-1`."""
     links = [value] if isinstance(value, RID) else value or ()
     return [link for link in links if link is not None and _can_have_target(link)]
 
@@ -64,7 +65,7 @@ def select_edge_fields(vertex: Document, schema: Schema) -> dict[str, Any]:
 
 
 def select_protected_fields(vertex: Document, schema: Schema) -> dict[str, Any]:
-    """Return the edge fields that the node keeps in an update. A link such as `in_reply_to` is an ordinary field."""
+    """Return the edge fields that the node preserves in an update. A link such as `in_reply_to` is not one of them."""
     return {
         name: value
         for name, value in select_edge_fields(vertex, schema).items()
@@ -79,16 +80,16 @@ def list_edge_links(vertex: Document, schema: Schema) -> list[RID]:
 
 
 def is_edge_field(name: str, vertices: Iterable[Document], schema: Schema) -> bool:
-    """Return whether a field is for the edges of a class, or is a bag in one of the vertices. `in_stock` is neither."""
+    """Return whether a field is named after an edge class, or is a link bag in any vertex. `in_stock` is neither."""
     if not name.startswith(EDGE_FIELD_PREFIXES):
         return False
     return schema.names_edge_class(name) or any(isinstance(vertex.get(name), LinkBag) for vertex in vertices)
 
 
-def names_edge_field(changes: Iterable[UpdateAction], vertices: Sequence[Document], schema: Schema) -> bool:
-    """Return whether SET, INCREMENT or REMOVE names a field such as `out_Knows`, which is then stored as given.
+def targets_edge_field(changes: Iterable[UpdateAction], vertices: Sequence[Document], schema: Schema) -> bool:
+    """Return whether SET, INCREMENT or REMOVE targets an edge field such as `out_Knows`, which is then stored as given.
 
-    CONTENT and MERGE do not count, because their documents are often copies of a vertex that was read earlier.
+    CONTENT and MERGE are ignored, because their documents are often copies of a vertex that was read earlier.
     """
     paths: list[Expression] = []
     for change in changes:
@@ -106,28 +107,28 @@ def _get_root_field(path: Expression) -> str:
 
 
 def check_ends_kept(record: RecordRow, updated: Document, schema: Schema) -> None:
-    """Refuse an UPDATE that removes an end of an edge, because the node would keep it silently. Raises InvalidEdge."""
+    """Raise InvalidEdge if an UPDATE removes an edge's `out` or `in`, because the node would silently keep it."""
     for direction in get_ends(record.document):
         if direction not in updated and is_edge(record.rid, schema):
             raise reasons.invalid_edge(direction=direction, class_name=record.class_name, detail="it cannot be removed")
 
 
 def plan_detachment(links_by_vertex: Mapping[RID, Sequence[RID]], view: DatabaseView) -> list[RecordWrite]:
-    """Return the writes that remove links from vertices, and delete the edges among them. No vertex is read."""
+    """Return writes that remove the given links from each vertex, and delete the linked edges. No vertex is read."""
     schema = view.schema
     edge_rids = dict.fromkeys(link for links in links_by_vertex.values() for link in links if is_edge(link, schema))
     writes = [
         RecordWrite(edge.rid, edge.version, None, read_fields=Document(get_ends(edge.document())))
         for edge in view.get(list(edge_rids))
     ]
-    # The deleted edges are named too, because a broken edge may not lead back to the vertex that lists it.
+    # Unlink the deleted edges explicitly too, because a broken edge may not point back to the vertex that lists it.
     return writes + [RecordWrite.unlink(vertex, links) for vertex, links in links_by_vertex.items() if links]
 
 
 class RemovedLinks:
     """Counts the links that a statement has removed from each vertex.
 
-    These removals raise the versions of vertices that the statement has yet to delete. It must not mistake them for
+    These removals bump the versions of vertices that the statement has yet to delete. It must not mistake them for
     changes by other writers, because a condition such as `out().size() > 0` refers to the state before the statement.
     """
 
@@ -135,7 +136,8 @@ class RemovedLinks:
         self._counts: Counter[RID] = Counter()
 
     def add_writes(self, writes: Sequence[RecordWrite], schema: Schema) -> None:
-        """Count the removals of one write that was applied."""
+        """Count the links that a successfully applied batch removed."""
+        # Pairs of a vertex and the link that it lost.
         removals: set[tuple[RID, RID]] = set()
         for write in writes:
             removals.update((write.rid, link) for link in write.unlinked)
@@ -144,7 +146,7 @@ class RemovedLinks:
                 removals.update((end, write.rid) for end in get_ends(write.read_fields or {}).values())
         self._counts.update(vertex for vertex, _ in removals)
 
-    def explain_change(self, old: RecordRow, new: RecordRow, schema: Schema) -> bool:
+    def accounts_for_change(self, old: RecordRow, new: RecordRow, schema: Schema) -> bool:
         """Return whether the removals account for the whole difference between two states of a record."""
         if old.rid not in self._counts:
             return False
@@ -152,6 +154,6 @@ class RemovedLinks:
         new_links = set(list_edge_links(new.document, schema))
         if not new_links <= old_links or len(old_links - new_links) > self._counts[old.rid]:
             return False
-        # Encoded, because NaN does not equal itself.
+        # Compare the encoded documents, because NaN does not equal itself.
         no_edges = dict.fromkeys(select_edge_fields(old.document, schema))
         return encode_document(old.document | no_edges) == encode_document(new.document | no_edges)

@@ -1,7 +1,7 @@
-"""Record operations inside a transaction: they become the same staged writes that statements produce.
+"""Converts record operations (create, update, delete, expect) in a transaction to the same staged writes as SQL.
 
-Each expected version is checked twice. It is compared with the transaction's view at once, so that a request that can
-never succeed fails early. The commit checks it again, and a failure there proves that another client has interfered.
+Each expected version is checked twice. It is first compared with the transaction's view, so that a request that can
+never succeed fails immediately. The commit checks it again, and a failure there means a concurrent modification.
 """
 
 from __future__ import annotations
@@ -19,53 +19,63 @@ from quiesce.sql.writes.graph import is_edge, is_vertex
 from quiesce.sql.writes.staging import compute_index_keys, decode_exact_json
 from quiesce.v1.records_pb2 import Create, Operation, VertexKey
 
-# Keys in one request to the node.
+# The number of keys in each lookup request.
 _LOOKUP_KEYS = 200
 
 
 class OperationPlan:
-    """What a list of operations adds to a transaction.
+    """The writes and expectations that a list of operations adds to a transaction.
 
     Attributes:
-        writes: the changes to stage, except for edges with an end that is given by a key.
+        writes: the changes to stage, except for *keyed edges*, which identify a vertex by a unique index key.
         expectations: the operations that the commit must send unchanged.
         results: the id and the current version of each operation's record.
 
     Raises:
-        UnknownRecord, StaleVersion, UnknownClass: an operation does not fit the view.
-        InvalidTransaction: a transaction cannot contain one of the operations.
+        UnknownRecord, StaleVersion, UnknownClass: an operation conflicts with the state of the view.
+        InvalidTransaction: an operation is not allowed in a transaction.
     """
 
     def __init__(self, view: DatabaseView, operations: Sequence[Operation]) -> None:
+        """Translate record API operations into writes that a transaction can stage.
+
+        The target records are read from `view` together, and each operation is validated against them. `results`
+        receives each operation's record id and current version. `expectations` receives the preconditions, which the
+        commit sends unchanged.
+        """
         self.writes: list[RecordWrite] = []
         self.expectations: list[Operation] = []
         self.results: list[tuple[RID, int]] = []
         self._schema = view.schema
-        targets = [_find_target(operation) for operation in operations]
-        records = view.get([rid for rid in targets if rid is not None])
+        self._deleted: set[RID] = set()
+        # Maps the temporary ids that the caller chose to the transaction's own temporary ids.
+        self._new_ids: dict[str, RID] = {}
+        # New edges, each with the index keys of its vertices by direction.
+        self._keyed_edges: list[tuple[RecordWrite, dict[str, VertexKey]]] = []
+
+        # The target records as read: their versions, which ones are blobs, and the fields of vertices and edges.
         self._versions: dict[RID, int] = {}
         self._blobs: set[RID] = set()
         self._graph_fields: dict[RID, Document] = {}
-        # New edges, each with the keys of its ends by direction.
-        self._keyed_edges: list[tuple[RecordWrite, dict[str, VertexKey]]] = []
-        for record in records:
+        targets = [_find_target(operation) for operation in operations]
+        for record in view.get([rid for rid in targets if rid is not None]):
             self._versions[record.rid] = record.version
             if record.kind is RecordKind.BLOB:
                 self._blobs.add(record.rid)
             elif is_vertex(record.rid, view.schema) or is_edge(record.rid, view.schema):
                 self._graph_fields[record.rid] = record.document()
-        self._deleted: set[RID] = set()
-        # The transaction's temporary ids, by the temporary ids that the caller has chosen.
-        self._new_ids: dict[str, RID] = {}
+
         for operation, rid in zip(operations, targets, strict=True):
             self.results.append(self._add_operation(operation, rid))
+
+        # Translate the temporary ids last, because a record may link to one that a later operation creates.
         self.writes = [
             write._replace(body=replace_temporary_ids(write.body, self._new_ids)) if write.body else write
             for write in self.writes
         ]
 
     def resolve_keyed_edges(self, view: DatabaseView) -> list[RecordWrite]:
-        """Return the writes of the edges whose ends are given by keys. Raises UnknownVertexKey, UnknownIndex."""
+        """Look up the vertices of the keyed edges, and return their writes. Raises UnknownVertexKey, UnknownIndex."""
         keys_by_index: defaultdict[str, set[bytes]] = defaultdict(set)
         for _, keys in self._keyed_edges:
             for key in keys.values():
@@ -108,6 +118,10 @@ class OperationPlan:
         return version
 
     def _add_create(self, create: Create) -> RID:
+        """Add the write for a new record, and return its temporary id.
+
+        An edge that identifies a vertex by an index key is held back until `resolve_keyed_edges` looks that key up.
+        """
         if RecordKind(create.kind) is RecordKind.BLOB or create.HasField("position"):
             raise _build_unsupported_error("create a blob, or a record at a given position")
         if create.HasField("cluster"):
@@ -115,13 +129,15 @@ class OperationPlan:
         else:
             definition = self._schema.get_class(create.class_name)
             if not definition.HasField("default_cluster_id"):
-                raise InvalidRequest(detail=f"class `{definition.name}` is abstract and holds no records")
+                raise InvalidRequest(detail=f"class `{definition.name}` is abstract and cannot contain records")
             cluster_id = definition.default_cluster_id
+
         rid = allocate_temporary_id(cluster_id)
         if create.temporary_id in self._new_ids:
             raise InvalidRequest(detail=f"two new records have the temporary id {create.temporary_id}")
         if create.temporary_id:
             self._new_ids[create.temporary_id] = rid
+
         write = RecordWrite(rid, 0, create.body, unsafe=create.unsafe)
         keys = {direction: key for direction, key in (("out", create.out_key), ("in", create.in_key)) if key.index_name}
         if (keys or create.is_edge) and not is_edge(rid, self._schema):
@@ -142,24 +158,32 @@ class OperationPlan:
 
 
 def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -> dict[bytes, RID]:
-    """Return the record of each key, which is a JSON array, in a unique index."""
+    """Look up keys in a unique index, and map each to its record id. Each key is a JSON array of field values.
+
+    Raises:
+        InvalidRequest: the index is not unique, or a key does not match its fields.
+        UnknownVertexKey: no record has one of the keys.
+    """
     definition = view.schema.get_index(index_name)
     if not definition.type.upper().startswith("UNIQUE"):
         raise InvalidRequest(detail=f"index `{index_name}` is not unique, so its keys cannot identify vertices")
     index = indexing.plan_index(0, definition)
     values = [decode_exact_json(key) for key in keys]
     if any(len(key_values) != len(index.fields) for key_values in values):
-        raise InvalidRequest(detail=f"a key of index `{index_name}` needs one value for each of its fields")
+        raise InvalidRequest(detail=f"a key for index `{index_name}` must have one value for each indexed field")
     try:
         entries = [index.prefix + indexing.encode_key(index.fields, key_values) for key_values in values]
     except indexing.InvalidKeyValue as error:
-        raise InvalidRequest(detail=f"a key does not fit index `{index_name}`: {error}") from None
-    rids_by_entry = {
-        entry: record.rid
-        for start in range(0, len(values), _LOOKUP_KEYS)
-        for record in view.look_up(index_name, values[start : start + _LOOKUP_KEYS]) or ()
-        for entry in compute_index_keys(record.body, index)
-    }
+        raise InvalidRequest(detail=f"invalid key for index `{index_name}`: {error}") from None
+
+    # A lookup does not report which key each record matched, so recompute the records' index entries.
+    rids_by_entry: dict[bytes, RID] = {}
+    for start in range(0, len(values), _LOOKUP_KEYS):
+        records = view.look_up(index_name, values[start : start + _LOOKUP_KEYS])
+        for record in records or ():
+            for entry in compute_index_keys(record.body, index):
+                rids_by_entry[entry] = record.rid
+
     vertices = {}
     for key, entry in zip(keys, entries, strict=True):
         if entry not in rids_by_entry:
@@ -169,7 +193,7 @@ def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -
 
 
 def _find_target(operation: Operation) -> RID | None:
-    """Return the id of the existing record that an operation names, if it names one."""
+    """Return the id of the existing record that an operation refers to, if any."""
     if operation.HasField("update"):
         return RID(operation.update.cluster, operation.update.position)
     if operation.HasField("delete"):

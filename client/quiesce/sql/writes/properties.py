@@ -1,4 +1,4 @@
-"""What properties do to new values: each value gets the type of its property, and a new document gets the defaults."""
+"""Applies the schema to written values: converts each value to its property's type, and fills in property defaults."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _build_embedded_set(items: list[Any]) -> Any:
     return python_set if len(python_set) == len(unique_items) else EmbeddedSet(unique_items)
 
 
-# Makes the value of a property from its items, by the type of the property.
+# For each collection type, the function that builds a value from its items.
 _COLLECTION_BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
     "EMBEDDEDLIST": list,
     "EMBEDDEDSET": _build_embedded_set,
@@ -51,7 +51,7 @@ _COLLECTION_BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
     "LINKBAG": lambda items: LinkBag(item for item in items if item is not None),
 }
 _MAP_CLASSES: dict[str, type[dict[str, Any]]] = {"EMBEDDEDMAP": dict, "LINKMAP": LinkMap}
-# Documents in documents. A class whose default is a document of this class would have no end.
+# Limits nested defaults, because a class whose default embeds a document of the same class would recurse forever.
 _MAX_DEFAULT_DEPTH = 20
 _CONSTANT_DEFAULTS = {"null": None, "true": True, "false": False}
 _NUMBER_DEFAULT = re.compile(r"([+-]?[0-9]{1,19})[lL]?|([+-]?[0-9]*\.?[0-9]+(?:[eE][+-]?[0-9]+)?)[fFdD]?")
@@ -60,21 +60,21 @@ _COLLECTION_DEFAULT = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
 
 
 def find_declared_property(container: Any, name: str, schema: Schema) -> PropertyDefinition | None:
-    """Return the property of a field, if the container is a document of a class that has one."""
+    """Return a field's declared property, or None unless the container is a document whose class declares it."""
     class_name = container.class_name if isinstance(container, Document) else None
     return schema.find_property(class_name, name) if is_string(class_name) else None
 
 
 def build_empty_collection(declared: PropertyDefinition) -> Any:
-    """Return an empty list, set or map of the type of a property, or None if it has another type."""
+    """Return an empty list, set or map that matches a property's type, or None if it is not a collection type."""
     build = _COLLECTION_BUILDERS.get(declared.type.upper()) or _MAP_CLASSES.get(declared.type.upper())
     return None if build is None else build([])
 
 
 class PropertyConverter:
-    """Converts computed values to those that a record stores. A result shares no collection with its argument.
+    """Converts computed values to the form that a record stores. Collections are always copied, never shared.
 
-    Its methods raise UnfitValue if a value cannot be converted, and StatementNotSupported for an unknown default.
+    Its methods raise UnfitValue if a value cannot be converted, and StatementNotSupported for an unusable default.
     """
 
     def __init__(self, context: EvaluationContext) -> None:
@@ -125,10 +125,10 @@ class PropertyConverter:
             return self._copy_value(value)
         zone = self._schema.time_zone
         converted = convert(value, ValueType(type_name), zone)
-        # As in OrientDB, a DATE is the midnight of the database. Python's `date` is stored as that of UTC.
-        return (
-            convert(converted, ValueType.DATETIME, zone) if type(converted) is date and zone is not UTC else converted
-        )
+        # As in OrientDB, a DATE is midnight in the database's zone. A Python `date` would be stored as midnight UTC.
+        if type(converted) is date and zone is not UTC:
+            return convert(converted, ValueType.DATETIME, zone)
+        return converted
 
     def _copy_value(self, value: Any) -> Any:
         if isinstance(value, RoundedDouble):
@@ -148,12 +148,12 @@ class PropertyConverter:
 
     @contextmanager
     def build_document(self, class_name: Any) -> Iterator[Document]:
-        """Give the block a new document with the defaults of a class.
+        """Yield a new document that contains its class's default values, for the `with` block to fill in.
 
-        A default that cannot be computed is an error only if the block does not set its field.
+        If a default cannot be computed, the error is raised after the block, unless the block has set that field.
         """
         if class_name is not None and not is_string(class_name):
-            raise UnfitValue(detail=f"@class must be the name of a class, not `{to_text(class_name)[:100]}`")
+            raise UnfitValue(detail=f"@class must be a class name, not `{to_text(class_name)[:100]}`")
         document = Document() if class_name is None else Document({"@class": class_name})
         errors: dict[str, QuiesceError] = {}
         for declared in self._schema.get_properties(class_name or "").values():
@@ -161,9 +161,10 @@ class PropertyConverter:
                 try:
                     document[declared.name] = self.compute_default(declared)
                 except QuiesceError as error:
+                    cause = error.message().removesuffix(".")
                     errors[declared.name] = StatementNotSupported(
                         what=f"The default `{declared.default_value[:100]}` of property {class_name}.{declared.name}",
-                        instead=f": give the field a value, or change the default. {error.message().removesuffix('.')}",
+                        instead=f": set the field explicitly, or change the default. {cause}",
                     )
         yield document
         for name, default_error in errors.items():
@@ -171,7 +172,7 @@ class PropertyConverter:
                 raise default_error
 
     def compute_default(self, declared: PropertyDefinition) -> Any:
-        """Return the default of a property for a new document. Raises QuiesceError if it cannot be computed."""
+        """Compute a property's default value for a new document. Raises QuiesceError if that fails."""
         if self._default_depth >= _MAX_DEFAULT_DEPTH:
             raise UnfitValue(detail="the default contains itself")
         expression = _parse_default(declared.default_value, declared.type.upper())
@@ -185,7 +186,7 @@ class PropertyConverter:
 
 
 def check_default(declared: PropertyDefinition, schema: Schema) -> None:
-    """Check that the default of a property can be computed. Raises QuiesceError."""
+    """Raise a QuiesceError if a property's default value cannot be computed."""
     meter = SizeMeter()
     links = LinkCache(find_no_records, meter)
     links.compute_with_links(
@@ -202,15 +203,15 @@ def _explain_unfit_value(value: Any, target: str) -> Iterator[None]:
 
 
 def _require_map(value: Any) -> Mapping[str, Any]:
-    """Return a map or a document, also if it is the only row of a subquery."""
+    """Return a value as a map or document, unwrapping a one-row subquery result. Raises ValueError otherwise."""
     fields = value[0] if type(value) is list and len(value) == 1 else value
     if not isinstance(fields, Mapping):
-        raise ValueError("it is not a map")  # noqa: TRY004  as `convert` reports it
+        raise ValueError("it is not a map")  # noqa: TRY004  the same error type as `convert`
     return fields
 
 
 def _split_into_items(value: Any) -> list[Any]:
-    """Return the items of a value. As in OrientDB, commas separate those of a text, and a map gives its values."""
+    """Split a value into collection items. As in OrientDB, a string is split at commas, and a map yields its values."""
     if is_string(value):
         return value.rstrip(",").split(",") if value.rstrip(",") else []
     if isinstance(value, dict) and not isinstance(value, Document):
@@ -220,7 +221,7 @@ def _split_into_items(value: Any) -> list[Any]:
 
 @lru_cache(maxsize=1_024)
 def _parse_default(default: str, type_name: str) -> Expression:
-    """Return a default as an expression. As in OrientDB's OSQLHelper, only a call and a collection are code."""
+    """Parse a default value. As in OrientDB's OSQLHelper, only calls and collections are evaluated as expressions."""
     text = default.strip()
     if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
         return Literal(text[1:-1])
@@ -230,7 +231,11 @@ def _parse_default(default: str, type_name: str) -> Expression:
     if _COMPUTED_DEFAULT.fullmatch(text) or (_COLLECTION_DEFAULT.fullmatch(text) and not is_text):
         return _parse_default_expression(text)
     if not is_text and (number := _NUMBER_DEFAULT.fullmatch(text)):
-        return Literal(int(number[1]) if number[1] else number[2] if type_name == "DECIMAL" else float(number[2]))
+        integer_digits, decimal_digits = number.groups()
+        if integer_digits:
+            return Literal(int(integer_digits))
+        # A DECIMAL stays a string until it is converted, because a float would lose digits.
+        return Literal(decimal_digits if type_name == "DECIMAL" else float(decimal_digits))
     rid: RID | None = to_rid(text) if text.startswith("#") and not is_text else None
     return Literal(rid or default)
 
@@ -241,4 +246,4 @@ def _parse_default_expression(text: str) -> Expression:
         expression = statement.projections[0].expression
         if not any(isinstance(part, Field | Subquery) for part in walk_expression(expression)):
             return expression
-    raise UnfitValue(detail="a default cannot read fields or records")
+    raise UnfitValue(detail="a default value cannot reference fields or records")

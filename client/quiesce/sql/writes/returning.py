@@ -1,4 +1,4 @@
-"""RETURN of a change: keeps the records that the statement writes, and computes the rows of its answer."""
+"""The RETURN clause of a write statement: collects the written records, and computes the result rows from them."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.reads.queries import MemoryLimits, compile_projections
-from quiesce.sql.reads.scans import list_used_fields
+from quiesce.sql.reads.scans import list_result_fields
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow, split_into_batches
-from quiesce.sql.syntax import Returning, Star, find_subqueries
+from quiesce.sql.syntax import Returning, find_subqueries
 
 
 class ReturnedRows:
-    """The answer of one statement with RETURN. It is created before the first write, so that mistakes change nothing.
+    """The result of one RETURN clause. It is created before the first write, so an invalid clause changes nothing.
 
     Raises:
-        StatementNotSupported: a column has a subquery, an aggregate or an unknown variable.
+        StatementNotSupported: a column contains a subquery, an aggregate or an unknown variable.
     """
 
     def __init__(self, returning: Returning, schema: Schema, database: DatabaseAccess, now_ms: int) -> None:
@@ -35,25 +35,24 @@ class ReturnedRows:
         self._records: list[SqlRow] = []
         self._size_bytes = 0
         self._cleanup = contextlib.ExitStack()
-        # Links show the state after the change. Most statements follow none, and need no second view.
+        # Links must show the state after the change. Open that second view lazily, since most statements follow none.
         open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
         self._meter = SizeMeter()
         self._links = LinkCache(lambda rids: open_view().get_batches(rids), self._meter, schema)
         context = EvaluationContext(self._links, self._meter, schema, now_ms=now_ms).add_variables()
         self._project = compile_projections(returning.projections, context)
-        columns = [projection.expression for projection in returning.projections]
-        # None if the answer needs whole records.
-        self._used_fields = list_used_fields(columns) if columns and Star() not in columns else None
+        # None if the result needs whole records.
+        self._used_fields = list_result_fields(returning.projections)
 
     def check_memory(self, records: Sequence[RecordRow], writes: Sequence[RecordWrite]) -> None:
-        """Check before a write that its records fit into the answer. Raises StatementTooLarge."""
+        """Check before a write that its records will fit in the result. Raises StatementTooLarge."""
         sizes = (record.size for record in records) if self._before else (len(write.body or b"") for write in writes)
-        _check_answer_size(len(self._records) + len(records), self._size_bytes + sum(sizes))
+        _check_result_size(len(self._records) + len(records), self._size_bytes + sum(sizes))
 
     def add_written(
         self, records: Sequence[RecordRow], writes: Sequence[RecordWrite], written: Sequence[tuple[RID, int]]
     ) -> None:
-        """Keep the records of a write. `records` are as they were read; `written` has the answer for each write."""
+        """Collect a written batch. `records` are the states before it, and `written` each write's id and version."""
         results = {write.rid: (write.body, *result) for write, result in zip(writes, written, strict=True)}
         for record in records:
             body, rid, version = results[record.rid]
@@ -61,7 +60,7 @@ class ReturnedRows:
             if body is None:
                 row = record
             elif self._before:
-                # As in OrientDB: the earlier state is no record any more. A record that UPSERT creates had no fields.
+                # As in OrientDB, the old state is a plain row, not a record. If UPSERT created the record, it is empty.
                 fields = record.items() if record.size else ()
                 attributes = {"@rid": rid, "@version": record.version, "@class": record.class_name}
                 row = ComputedRow(attributes | dict(fields), record.size)
@@ -71,23 +70,23 @@ class ReturnedRows:
             self._size_bytes += row.size
 
     def _drop_unused_fields(self, row: SqlRow) -> SqlRow:
-        """Return a row with only the fields that the answer needs, because all rows wait for the last write."""
+        """Drop the fields that the result does not need, because all rows stay in memory until the last write."""
         if self._used_fields is None:
             return row
         fields = {name: row.get(name) for name in ("@class", *self._used_fields) if name in row}
         return ComputedRow(fields, row.size)
 
     def compute_rows(self) -> list[SqlRow]:
-        """Return the answer, after the last write. Raises UnfitValue, StatementTooLarge."""
+        """Compute the result rows after the last write. Raises UnfitValue, StatementTooLarge."""
         rows: list[SqlRow] = []
         size_bytes = 0
         with self._cleanup:
             for _, row in self._links.compute_for_each(split_into_batches(self._records), self._project):
                 rows.append(row)
                 size_bytes += max(row.size, self._meter.computed_bytes)
-                _check_answer_size(len(rows), size_bytes)
+                _check_result_size(len(rows), size_bytes)
         return rows
 
 
-def _check_answer_size(row_count: int, size_bytes: int) -> None:
-    MemoryLimits(purpose="the answer of RETURN").check(row_count, size_bytes)
+def _check_result_size(row_count: int, size_bytes: int) -> None:
+    MemoryLimits(purpose="the result of RETURN").check(row_count, size_bytes)

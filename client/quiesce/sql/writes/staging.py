@@ -1,8 +1,9 @@
-"""Turns the writes of a transaction into the records that its own reads see.
+"""Applies a transaction's writes locally, so that it can read its own changes before the commit.
 
-The commit sends only the edges, and the node adds and removes their links. That is why two transactions can add edges
-to one vertex without a conflict. Until the commit, the link changes are kept beside the vertex, and applied when it is
-read. The checks here only make a wrong statement fail early: the node repeats them at the commit.
+Most of the work concerns graphs. The commit sends only the edges, and the node updates the links in their vertices,
+which is why two transactions can add edges to one vertex without a conflict. Until the commit, these *pending links*
+are kept separately from the vertex, and applied when it is read. The checks here only make an invalid statement fail
+early: the node repeats them at commit time.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from quiesce.sql.writes.graph import (
     select_protected_fields,
 )
 
-# Decodes values as the nodes do for the keys of an index.
+# Decodes JSON as the nodes do when they build index keys.
 decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
-# Stands for keys that cannot be computed before the commit, such as a temporary id. Every lookup finds such a record.
+# A wildcard for keys that cannot be computed before the commit, such as a temporary id. It matches every lookup.
 ANY_KEY = b""
 
 
 def compute_index_keys(body: bytes, index: indexing.IndexPlan) -> frozenset[bytes]:
-    """Return the keys of a document in an index of its class, or ANY_KEY."""
+    """Return a document's keys in an index, or only ANY_KEY if they cannot be computed yet."""
     fields = decode_exact_json(body)
     values = tuple(fields.get(name) for name in index.names)
     positions = {name: position for position, name in enumerate(index.names)}
@@ -55,13 +56,13 @@ def compute_index_keys(body: bytes, index: indexing.IndexPlan) -> frozenset[byte
 class PendingLinks:
     """The links that the commit will add to one vertex, or remove from it."""
 
-    # The name of the edge field by direction and edge, in the order of creation.
+    # Maps (direction, edge id) to the name of the edge field, in creation order.
     added: dict[tuple[str, RID], str] = field(default_factory=dict)
     # Pairs of a direction and a link.
     removed: set[tuple[str, RID]] = field(default_factory=set)
 
     def apply_to(self, vertex: Document) -> bool:
-        """Change the edge fields of a vertex in place, and return whether any has changed."""
+        """Update a vertex's edge fields in place, and return whether anything changed."""
         added_links: defaultdict[str, list[RID]] = defaultdict(list)
         for (_, edge), name in self.added.items():
             added_links[name].append(edge)
@@ -91,32 +92,34 @@ def _remove_links(vertex: Document, removed: Container[tuple[str, RID]]) -> bool
 
 @dataclass(frozen=True)
 class StagedRecord:
-    """A record after the changes of a transaction. Its version is still the one in the view, or 0 if it is new."""
+    """A record with a transaction's changes applied. It keeps its version from the view, or has 0 if it is new."""
 
-    # The record without `links`.
+    # The record without the pending `links` applied.
     base: RawRecord
     deleted: bool = False
     unsafe: bool = False
-    # False for a vertex of which only links change. The commit neither sends it nor expects its version.
+    # False for a vertex whose only changes are pending links. The commit neither sends it nor checks its version.
     is_written: bool = True
-    # For a vertex: its link changes, and the links that the commit must remove with an operation of their own.
+    # For a vertex: its pending link changes.
     links: PendingLinks | None = None
+    # For a vertex: the links that the commit must remove with an explicit unlink operation.
     unlinked: tuple[RID, ...] = ()
-    # For an edge: the vertices that list it in the view, and after the commit, by direction.
+    # For an edge: the vertices that link to it in the view, by direction.
     stored_ends: Mapping[str, RID] = field(default_factory=dict)
+    # For an edge: the vertices that will link to it after the commit.
     linked_ends: Mapping[str, RID] = field(default_factory=dict)
     _index_keys: dict[int, frozenset[bytes]] = field(default_factory=dict, init=False)
 
     @cached_property
     def record(self) -> RawRecord:
-        """The record as the transaction reads it. A large vertex is decoded only if this is needed."""
+        """The record with its pending links applied. It is computed lazily, to avoid decoding large vertices."""
         if self.links is None:
             return self.base
         vertex = self.base.document()
         return replace(self.base, body=encode_document(vertex)) if self.links.apply_to(vertex) else self.base
 
     def compute_index_keys(self, index: indexing.IndexPlan) -> frozenset[bytes]:
-        """Return the keys of the record in an index of its class, or ANY_KEY."""
+        """Return the record's keys in an index, or only ANY_KEY if they cannot be computed yet."""
         if self.deleted:
             return frozenset()
         if index.id not in self._index_keys:
@@ -127,11 +130,11 @@ class StagedRecord:
 
 
 class WriteStager:
-    """Computes the effect of one write on the records of a transaction, without changing them.
+    """Computes the effect of one batch of writes, without modifying the records that are already staged.
 
     Args:
-        view: the view of the transaction, without its changes.
-        staged_records: the records that it has changed so far.
+        view: the transaction's view, without its changes.
+        staged_records: the records that the transaction has changed so far.
     """
 
     def __init__(self, view: DatabaseView, staged_records: Mapping[RID, StagedRecord]) -> None:
@@ -139,15 +142,15 @@ class WriteStager:
         self._schema = view.schema
         self._changed: dict[RID, StagedRecord] = {}
         self._earlier = staged_records
-        # The link changes of the vertices in this write. They are copies, because savepoints keep the earlier ones.
+        # The pending links of the vertices in this batch. They are copies, because savepoints keep the originals.
         self._links: dict[RID, PendingLinks] = {}
 
     def stage_writes(self, writes: Sequence[RecordWrite]) -> dict[RID, StagedRecord]:
-        """Return the new state of each record that the writes affect.
+        """Return the new state of each affected record, including the vertices of added or removed edges.
 
         Raises:
             UnknownRecord, InvalidEdge, EdgeFieldChanged, VertexHasEdges: the writes would break the graph.
-            BatchTooLarge: the vertices of the edges do not fit into a transaction.
+            BatchTooLarge: the affected vertices exceed the transaction size limit.
         """
         vertex_deletions = []
         for write in writes:
@@ -161,7 +164,8 @@ class WriteStager:
                 vertex_deletions.append(write)
             else:
                 self._stage_vertex(write)
-        # As in the node, links change at the end, so that the order of the writes does not matter.
+
+        # As on the node, links are updated last, so that the order of the writes does not matter.
         self._read_vertices(self._links)
         self._attach_links({write.rid: write.unlinked for write in writes if write.unlinked})
         for write in vertex_deletions:
@@ -174,14 +178,27 @@ class WriteStager:
     # --- edges
 
     def _stage_edge(self, write: RecordWrite) -> None:
+        """Buffer an edge's creation, update or deletion in the transaction, and update its vertices' links to match.
+
+        An edge's *ends* map `out` and `in` to its two vertices, each of which links back to the edge. A transaction
+        can write the same edge several times, so three versions of the ends are involved:
+
+        * `stored_ends`: the ends in the database, before the transaction.
+        * `ends`: the ends in the edge's document after this write. Empty if the edge is deleted.
+        * `linked_ends`: the vertices that will link to the edge after the commit.
+
+        The last two differ only for an `unsafe` write, which skips validation and leaves the vertices unchanged.
+        """
         previous = self._find_staged(write.rid)
-        old_fields = previous.base.document() if previous else write.read_fields or Document()
+        old_fields = previous.base.document() if previous else (write.read_fields or Document())
         stored_ends = previous.stored_ends if previous else get_ends(old_fields)
         staged = _build_staged_record(write)
+
         ends: Mapping[str, RID] = {}
         if not staged.deleted:
             edge = staged.base.document()
             if not write.unsafe:
+                # An end that the write omits keeps its old value.
                 for name in DIRECTIONS:
                     if name in edge or name in old_fields:
                         edge[name] = _parse_links(edge.get(name, old_fields.get(name)))
@@ -189,14 +206,16 @@ class WriteStager:
                 self._check_new_ends(edge, old_fields)
             ends = get_ends(edge)
             if previous and previous.unsafe != write.unsafe:
-                # The commit has only one operation for the edge.
+                # The commit sends one operation per edge, so it cannot be both safe and unsafe. The earlier mode wins.
                 if ends != get_ends(old_fields):
                     raise reasons.invalid_transaction(
                         detail=f"the ends of edge {write.rid} cannot change if only some of its writes are `unsafe`"
                     )
                 staged = replace(staged, unsafe=previous.unsafe)
-        staged = replace(staged, stored_ends=stored_ends, linked_ends=stored_ends if staged.unsafe else ends)
-        self._move_links(staged, previous.linked_ends if previous else stored_ends)
+
+        linked_ends = stored_ends if staged.unsafe else ends
+        staged = replace(staged, stored_ends=stored_ends, linked_ends=linked_ends)
+        self._move_links(staged, old_ends=previous.linked_ends if previous else stored_ends)
         self._changed[write.rid] = staged
 
     def _check_new_ends(self, edge: Document, old_fields: Document) -> None:
@@ -211,6 +230,10 @@ class WriteStager:
                 raise reasons.invalid_edge(direction=direction, class_name=edge.class_name, detail=detail)
 
     def _move_links(self, edge: StagedRecord, old_ends: Mapping[str, RID]) -> None:
+        """Move an edge's links from the vertices in `old_ends` to the vertices in its `linked_ends`.
+
+        Pending links are relative to the view, so undoing an earlier move cancels that change instead of adding one.
+        """
         rid = edge.base.rid
         class_name = self._schema.owners[rid.cluster].name
         label = "" if class_name == "E" else class_name
@@ -264,11 +287,12 @@ class WriteStager:
                 raise UnknownRecord(rid=rid, database=self._schema.name)
 
     def _stage_vertex(self, write: RecordWrite) -> None:
+        """Stage a new or updated vertex. Pending links are kept out of its body, because the node adds them."""
         previous = self._find_staged(write.rid)
         staged = _build_staged_record(write)
         vertex = staged.base.document()
         links = previous.links if previous and previous.links else PendingLinks()
-        old_fields = previous.base.document() if previous else write.read_fields or Document()
+        old_fields = previous.base.document() if previous else (write.read_fields or Document())
         if any(name.startswith(EDGE_FIELD_PREFIXES) for name in (*vertex, *old_fields)):
             if not write.unsafe:
                 self._keep_edge_fields(write.rid, vertex, old_fields, links)
@@ -283,8 +307,8 @@ class WriteStager:
         self._changed[write.rid] = staged
 
     def _keep_edge_fields(self, rid: RID, vertex: Document, old_fields: Document, links: PendingLinks) -> None:
-        """Give a vertex its edge fields from before the link changes. Raises EdgeFieldChanged."""
-        # The caller may have read the vertex before or after any of this transaction's own edges.
+        """Reset a vertex's edge fields to their stored values. Raises EdgeFieldChanged if the write modified them."""
+        # Ignore this transaction's own links, because the caller may have read the vertex before or after they changed.
         own_links = {link for _, link in (*links.added, *links.removed)}
 
         def list_other_links(value: Any) -> list[RID]:
@@ -305,7 +329,7 @@ class WriteStager:
             # The node cannot add an edge to a vertex that the same commit deletes.
             blocking_fields = list(previous.links.added.values()) if previous and previous.links else []
         else:
-            vertex = previous.record.document() if previous else write.read_fields or Document()
+            vertex = previous.record.document() if previous else (write.read_fields or Document())
             edge_fields = select_protected_fields(vertex, self._schema)
             blocking_fields = [name for name, value in edge_fields.items() if list_field_links(value)]
         if blocking_fields:
@@ -317,7 +341,7 @@ class WriteStager:
 
 
 def _parse_links(value: Any) -> Any:
-    """Turn the ids that plain JSON has made strings back into links, as the node does."""
+    """Convert record id strings from plain JSON back to links, as the node does."""
     if type(value) is str:
         with suppress(InvalidRequest):
             return RID(value)

@@ -1,7 +1,7 @@
-"""The rules of UPDATE ... UPSERT. A unique index decides between two callers that both find no record.
+"""Validation and conflict handling for UPDATE ... UPSERT.
 
-Without such an index the statement is refused, even if a record matches. Otherwise it would pass in a test, and create
-duplicates under load.
+If two clients both find no record and try to create it, a unique index must reject one of them. An UPSERT without such
+an index is refused even if a record matches, because it would pass in tests and then create duplicates under load.
 """
 
 from __future__ import annotations
@@ -33,45 +33,52 @@ from quiesce.v1.databases_pb2 import IndexField
 
 @dataclass(frozen=True, slots=True)
 class UpsertPlan:
-    """An UPSERT whose condition names one key of a unique index."""
+    """An UPSERT whose condition specifies one complete key of a unique index."""
 
     statement: Update
     class_name: str
     # The conditions `path = value`. A new record gets these values.
     equalities: tuple[Assignment, ...]
-    # Those of them that give the key.
+    # The subset of `equalities` that forms the index key.
     key: tuple[Assignment, ...]
 
     def build_document(self, context: EvaluationContext) -> Document:
         """Return the document of the new record.
 
         Raises:
-            UnfitValue: a part of the key is null, also after the changes, or a value does not fit its property.
+            UnfitValue: a key field is null before or after the changes, or a value does not fit its property.
         """
         key = build_new_document(None, self.key, None, context)
         for name, value in key.items():
             # No record matches `name = null`, so each call would create another one.
             if value in (None, []):
-                raise UnfitValue(detail=f"the key of UPSERT has no value for `{name}`")
+                raise UnfitValue(detail=f"UPSERT key field `{name}` must not be null or empty")
         document = build_upserted_document(self.class_name, self.equalities, self.statement.changes, context)
         for name in key:
             if document.get(name) in (None, []):
-                raise UnfitValue(detail=f"the new record of UPSERT would lose its key `{name}`. Keep it in the changes")
+                raise UnfitValue(
+                    detail=f"UPSERT would create a record without its key field `{name}`. Keep that field in the update"
+                )
         return document
 
 
 def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
-    """Check an UPSERT. The result does not depend on whether a record matches.
+    """Validate an UPSERT, and find a unique index whose fields are all fixed to constants by its WHERE clause.
+
+    No records are read, so the outcome does not depend on whether a record matches.
 
     Raises:
-        StatementNotSupported: the target is not a class of documents or vertices, or the condition has OR.
-        InvalidRequest: the condition does not give the key of a unique index.
+        StatementNotSupported: the target is not a document or vertex class, or the condition contains OR.
+        InvalidRequest: the condition does not specify the key of a unique index.
     """
     if not isinstance(statement.target, ClassTarget):
-        raise StatementNotSupported(what="UPSERT of this target", instead=": name a class")
+        raise StatementNotSupported(what="UPSERT on this kind of target", instead=": specify a class name")
     class_name = schema.get_class(statement.target.name).name
     if schema.is_subclass(class_name, "E"):
-        raise StatementNotSupported(what="UPSERT of an edge", instead=": CREATE EDGE also changes its vertices")
+        raise StatementNotSupported(
+            what="UPSERT of an edge", instead=": use CREATE EDGE, which also updates the vertices"
+        )
+
     equalities = _list_equalities(statement.where)
     constants = {
         equality.path: equality
@@ -84,8 +91,8 @@ def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
         if is_unique and all(key) and schema.is_subclass(class_name, index.class_name):
             return UpsertPlan(statement, class_name, equalities, tuple(filter(None, key)))
     raise InvalidRequest(
-        detail=f"UPSERT needs a unique index of class `{class_name}`, and `field = value` in WHERE for each field of "
-        "this index. Otherwise two clients could both create the record. Create the index, or wait until it is built"
+        detail=f"UPSERT needs a unique index on class `{class_name}`, and `field = value` in WHERE for each indexed "
+        "field. Otherwise two clients could both create the record. Create the index, or wait until it is built"
     )
 
 
@@ -111,13 +118,13 @@ def _is_path(expression: Expression) -> bool:
 
 
 class KeyConflicts:
-    """Tells a lost race for a key from a duplicate that the statement itself causes."""
+    """Distinguishes a lost race for a unique key from a duplicate that the statement itself causes."""
 
     def __init__(self) -> None:
         self._holders: set[tuple[str, str]] = set()
 
-    def note_race(self, error: DuplicateKey) -> bool:
-        """Return whether to run again. That is useless if the last run has already seen the record that has the key."""
+    def register_conflict(self, error: DuplicateKey) -> bool:
+        """Record a conflict, and return whether to retry. Retrying is futile if the same record conflicted before."""
         holder = str(error.fields["index"]), str(error.fields["rid"])
         is_new = holder not in self._holders
         self._holders.add(holder)

@@ -1,23 +1,24 @@
-"""The whole course of a backup. `BackupAttempt.run` has the steps, and `run_backup` decides what follows a failure.
+"""Runs a backup from start to finish. `BackupAttempt.run` performs the steps, and `run_backup` retries after failures.
 
-If **the replica** dies or hangs at:
-* check, choose: it is not chosen. The cluster then has no replica to spare, so another one is read while it serves.
-  With DRAIN_ALWAYS, or if the request names the dead node, the job fails.
-* leadership, acquire: the attempt fails, here or at checkpoint, and the next one chooses again.
-* drain, propose, checkpoint, snapshot: the attempt fails, and the next one prefers another replica. While this one is
-  dead, the next attempt chooses as above.
-* any step after its upload: nothing. The pages are in the repository.
+A job makes one or more attempts, and publishes at most one snapshot. Each attempt has its own lease, snapshot id and
+log position. It reuses the packs that earlier attempts uploaded, which `JobWriter` protects from garbage collection.
 
-If **the repository** is slow or has an outage at check, snapshot, publish or settle, the step waits: each request has
-its own deadline and retries. The replica returns to service meanwhile. If a request gives up, or a mount hangs, the job
-fails, because no other replica would do better. The worker reports its requests, so only a silent worker is at fault.
-If it is unknown whether the manifest was written, `_settle` decides.
+If **the replica** dies or hangs, the outcome depends on the step (see `BackupStep`):
+* check, choose: the node is not chosen. The cluster then has no replica to spare, so another replica is backed up
+  without draining it. The job fails if the request specifies DRAIN_ALWAYS or the dead node.
+* leadership, acquire: the attempt fails, either there or at the checkpoint step, and the next attempt chooses again.
+* drain, propose, checkpoint, snapshot: the attempt fails, and the next attempt prefers another replica. While the node
+  stays down, the first rule applies.
+* after the upload: the backup is unaffected, because the pages are already in the repository.
 
-If **the coordinator** dies or loses its leadership at any step, this coroutine is cancelled and cleans up nothing. The
-next leader calls `run_backup` again. Without a next leader the lease expires, and the replica returns by itself.
+If **the repository** is slow or unreachable during check, snapshot, publish or settle, the step waits, because each
+repository request has its own deadline and retries. The replica returns to service in the meantime. If a request runs
+out of retries or a mount hangs, the job fails, because another replica would do no better. The worker reports its
+pending requests, so the replica is blamed only if its worker stops reporting. If it is unknown whether the manifest was
+written, `_settle_publication` finds out.
 
-Each attempt has a new lease, snapshot id and log position. Its worker reuses the packs that are already uploaded,
-which `JobWriter` protects from garbage collection.
+If **the coordinator** dies or loses its leadership, the job stops without any cleanup, and the next leader calls
+`run_backup` again. If no coordinator takes over, the lease expires, and the replica returns to service by itself.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from quiesce import errors, reasons
 from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error
@@ -39,7 +40,7 @@ from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact
 from quiesce_coordinator.jobs.backup.lease import BackupLease, is_own_lease, release_own_lease
-from quiesce_coordinator.jobs.backup.replicas import ReplicaCandidate, ReplicaContentId, choose_replica
+from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaCandidate, ReplicaContentId, choose_replica
 from quiesce_coordinator.jobs.backup.timeouts import BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
 from quiesce_coordinator.jobs.backup.writer import JobWriter
@@ -52,10 +53,12 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 
 Result = TypeVar("Result")
 
-# What an election or the loss of any node causes. No replica is at fault.
+# Errors caused by an election or the loss of any node. In `_CLUSTER_STEPS`, they are retried and no replica is blamed.
 _CLUSTER_ERRORS = (errors.NoLeader, errors.NotLeader, errors.Unavailable, errors.OutcomeUnknown, DeadlineExceeded)
 _CLUSTER_STEPS = (BackupStep.CHECK, BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.PROPOSE, BackupStep.FENCE)
+# Errors that a node restart can cause.
 _RESTART_ERRORS = (errors.Unavailable, reasons.no_checkpoint)
+# Errors that are blamed on the chosen replica if they occur in `_REPLICA_STEPS`.
 _REPLICA_ERRORS = (
     *_RESTART_ERRORS,
     DeadlineExceeded,
@@ -67,7 +70,7 @@ _REPLICA_ERRORS = (
     reasons.checksum_mismatch,
 )
 _REPLICA_STEPS = (BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT)
-# What may fail only because the coordinator was suspended: its calls time out, and its lease ends.
+# Errors that can result from a suspended coordinator alone, because its calls time out and its lease expires.
 _SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
 # After these errors the manifest was certainly not written. After any other error it may have been.
 _NOT_PUBLISHED_ERRORS = (
@@ -78,14 +81,14 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_not_encrypted,
 )
 _NOT_SETTLED = (
-    "it is unknown whether the snapshot was published, because the repository does not answer. "
-    "Check `quiesce snapshots` later"
+    "it is unknown whether the snapshot was published, because the repository is not responding. "
+    "Run `quiesce snapshots` later to find out"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class BackupContext:
-    """What all backups of a coordinator use."""
+    """The dependencies that all backup jobs on a coordinator share."""
 
     nodes: DaemonAdmin
     store: JobStore
@@ -95,44 +98,65 @@ class BackupContext:
     get_cluster_id: Callable[[], str]
 
 
+class _VerifiedDraft(NamedTuple):
+    """A snapshot that is uploaded and was compared with the other replicas, but is not published yet."""
+
+    encoded_manifest: bytes
+    content_ids_by_node: dict[int, str]
+
+
 async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
-    """Make attempts until one publishes its snapshot, or until no further attempt can help. Return the result."""
-    writer = JobWriter(runner, context.repositories.get(runner.job.repository, Lane.BACKUP), context.get_cluster_id())
+    """Run a backup job and return its result. Its uploads are protected from garbage collection in the meantime."""
+    repository = context.repositories.get(runner.job.repository, Lane.BACKUP)
+    writer = JobWriter(runner, repository, context.get_cluster_id())
     try:
         with writer.keep_alive():
             result = await _run_attempts(runner, context, writer)
     except QuiesceError as error:
         result = build_failure(error)
-    # Not in `finally`: a coordinator that abandons the job leaves the notes to the next one.
-    # After an outage they stay too, until they expire, so that the next job finds the packs.
+
+    # This is not in a `finally` block, because an abandoned job must leave its writer markers for the next coordinator.
+    # After a repository outage, the markers are left to expire too, so that the next job can reuse the packs.
     if result.error.reason != errors.RepositoryUnreachable.reason:
         await writer.release(context.timeouts.release_ms / 1000)
     return result
 
 
 async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWriter) -> Job:
+    """Retry the backup until a snapshot is published, the job is cancelled, or another attempt cannot help.
+
+    Failed attempts and interruptions (coordinator takeovers and suspensions) have separate limits. A failure is either
+    returned as the job's result or raised, and the caller treats both the same way.
+    """
     job = runner.job
     backup = runner.job.backup
     timeouts = context.timeouts
     unreachable_nodes: set[int] = set()
-    if job.attempts > 1:
+    is_takeover = job.attempts > 1
+    if is_takeover:
         await BackupAttempt(runner, context, writer, unreachable_nodes).clean_up_after_takeover()
+
     failure: QuiesceError | None = None
     while backup.publication != PUBLICATION_DONE:
         if backup.publication == PUBLICATION_IN_DOUBT:
-            # Another attempt could give the job two snapshots.
+            # The manifest may exist, so another attempt could publish a second snapshot for this job.
             raise reasons.backup_failed(step=BackupStep.PUBLISH, detail=_NOT_SETTLED)
-        if (interruptions := job.attempts - backup.failed_attempts - 1) > timeouts.takeovers:
-            detail = f"it was interrupted {interruptions} times: the coordinators failed repeatedly. See their logs"
+        earlier_attempts = job.attempts - 1
+        interruptions = earlier_attempts - backup.failed_attempts
+        if interruptions > timeouts.takeovers:
+            detail = f"it was interrupted {interruptions} times by coordinator failures. Check the coordinator logs"
             raise reasons.backup_failed(step=job.step, detail=detail)
+
         try:
             await BackupAttempt(runner, context, writer, unreachable_nodes).run()
         except JobCancelled:
             return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
         except StepFailed as failed:
-            # If no replica is left to choose, the failure of the previous attempt is the cause.
-            failure = failure if failure and failed.step is BackupStep.CHOOSE else failed.build_job_error()
-            if not _count_failure(job, failed) or backup.failed_attempts >= timeouts.attempts:
+            # If no replica is left to choose, keep the previous attempt's error, because that is the root cause.
+            if failure is None or failed.step is not BackupStep.CHOOSE:
+                failure = failed.build_job_error()
+            is_retryable = _count_failure(job, failed)
+            if not is_retryable or backup.failed_attempts >= timeouts.attempts:
                 return build_failure(failure)
             runner.add_event(f"failed on node {backup.node_id}, attempt {job.attempts}, step {failed.step}")
             await runner.begin_next_attempt()
@@ -140,17 +164,17 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
 
 
 def _count_failure(job: Job, failed: StepFailed) -> bool:
-    """Count a failed attempt, and blame its replica if that is at fault. Return whether another attempt may help."""
+    """Record a failed attempt in the job, including its replica if it is at fault. Return whether a retry may help."""
     backup = job.backup
     step = failed.step
     error = failed.error
     if failed.follows_suspension:
-        # It counts as a takeover.
+        # This counts towards the takeover limit instead.
         return True
     backup.failed_attempts += 1
     if is_replica_fault(step, error):
         backup.failed_nodes[:] = sorted({*backup.failed_nodes, backup.node_id})
-        # A replica that the request names has no substitute, but it may only have restarted.
+        # If the request specifies the node, no other replica can be used, so retry only if it may have just restarted.
         return not backup.request.node_id or is_error(error, *_RESTART_ERRORS)
     if step in _CLUSTER_STEPS and isinstance(error, (ClusterDegraded, *_CLUSTER_ERRORS)):
         return True
@@ -158,33 +182,33 @@ def _count_failure(job: Job, failed: StepFailed) -> bool:
 
 
 def is_replica_fault(step: BackupStep, error: QuiesceError) -> bool:
-    """Return whether an error at a step is the fault of the replica, not of the repository or the request."""
+    """Return whether an error in a step was caused by the replica, rather than by the repository or the request."""
     if is_error(error, reasons.unknown_node):
-        # After the choice, it means that an operator has removed the replica from the cluster.
+        # Once the replica is chosen, this error means that an operator removed it from the cluster.
         return step in (BackupStep.LEADERSHIP, BackupStep.ACQUIRE, *_REPLICA_STEPS)
     return step in _REPLICA_STEPS and is_error(error, *_REPLICA_ERRORS)
 
 
 @dataclass(eq=False)
 class StepFailed(Exception):
-    """A step has ended with an error, or has made no progress for too long."""
+    """A step failed or timed out. `follows_suspension` is set if a suspension of the coordinator may be the cause."""
 
     step: BackupStep
     error: QuiesceError
     follows_suspension: bool
 
     def build_job_error(self) -> QuiesceError:
-        """Return the error for callers. One about a node or the cluster says little without the step."""
+        """Return the error to report. Node and cluster errors are wrapped, as they mean little without the step."""
         if self.error.scope is errors.Scope.COMMAND and self.error.kind is not QuiesceError:
             return self.error
         return reasons.backup_failed(step=self.step, detail=self.error.message().removesuffix("."))
 
 
 class BackupAttempt:
-    """One attempt to make the snapshot of a job.
+    """A single attempt to create and publish a job's snapshot.
 
-    The attempts share `unreachable_nodes`: the nodes that the repository did not answer at the check. They are chosen
-    last, but do not count as failed.
+    `unreachable_nodes` is shared by all attempts. It contains the nodes that could not reach the repository during the
+    check step. They are chosen last, but do not count as failed.
     """
 
     def __init__(
@@ -199,50 +223,63 @@ class BackupAttempt:
         self._nodes = context.nodes
         self._timeouts = context.timeouts
         self._lease = BackupLease(context.nodes, runner)
-        # The voters that were healthy when the replica was chosen. The job would wait in vain for the others.
+        # The voters that were healthy when the replica was chosen. The job does not wait for the other voters.
         self._voters: list[int] = []
-        # Says more than DeadlineExceeded if the current step times out.
+        # A more specific error to report instead of DeadlineExceeded if the current step times out.
         self._timeout_error: QuiesceError | None = None
 
     async def run(self) -> None:
-        """Publish a snapshot. Raises StepFailed or JobCancelled, after the lease is released."""
+        """Perform all steps of a backup: choose and drain a replica, upload its checkpoint, and publish the manifest.
+
+        Raises:
+            StepFailed, JobCancelled: the attempt stopped early. The lease is released first.
+        """
         timeouts = self._timeouts
         backup = self._backup
+
         await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
         choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
-        replica = await self._run_step(BackupStep.CHOOSE, self._choose(backup.request.node_id, choose_ms), choose_ms)
+        choice = self._wait_for_replica(backup.request.node_id, choose_ms)
+        replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
         if replica.is_leader and replica.drain:
             await self._run_step(BackupStep.LEADERSHIP, self._transfer_leadership(), timeouts.leadership_ms)
+
         async with self._hold_lease() as tracker:
             if backup.drained:
                 await self._run_step(BackupStep.DRAIN, self._await_drained(), timeouts.drain_ms)
             position = await self._run_step(BackupStep.PROPOSE, self._propose_checkpoint(), timeouts.propose_ms)
             await self._run_step(BackupStep.CHECKPOINT, self._await_checkpoint(position), timeouts.stall_ms)
-            draft, content_ids = await self._run_step(
-                BackupStep.SNAPSHOT, self._upload_and_confirm(position, tracker), timeouts.stall_ms
-            )
+
+            upload = self._upload_and_confirm(position, tracker)
+            draft = await self._run_step(BackupStep.SNAPSHOT, upload, timeouts.stall_ms)
+
             origin = await self._run_step(
                 BackupStep.FENCE, self._prepare_publication(position), 2 * backup.request.lease_ms
             )
             try:
-                # From here on, the result of the write decides, even if the job is cancelled or the lease ends.
-                publication = self._publish(draft, content_ids, origin)
+                # From here on, only the manifest write decides the outcome, even if the job is cancelled or the lease
+                # expires.
+                publication = self._record_intent_and_publish(draft, origin)
                 await self._run_step(BackupStep.PUBLISH, publication, timeouts.stall_ms, interruptible=False)
             except StepFailed:
-                # The publication has already waited for the repository.
-                await self._settle(may_wait=False)
+                # The manifest may have been written despite the error. The publish step already waited out any outage.
+                await self._settle_publication(may_wait=False)
+                # Fail only if it was certainly not written. The caller handles a publication that is still in doubt.
                 if backup.publication == PUBLICATION_UNSPECIFIED:
                     raise
 
     async def clean_up_after_takeover(self) -> None:
-        """End the attempt of the previous coordinator, which may only be suspended and continue at any time."""
-        await self._settle()
+        """Fence the previous coordinator's attempt, because that process may be merely suspended and could resume."""
+        await self._settle_publication()
         await self._release_lease()
 
     async def _run_step(
         self, step: BackupStep, work: Coroutine[Any, Any, Result], timeout_ms: int, *, interruptible: bool = True
     ) -> Result:
-        """Run a step until `timeout_ms` pass without progress. A cancel or a lost lease ends it if `interruptible`."""
+        """Run one step and return its result. Raises StepFailed on an error, or after `timeout_ms` without progress.
+
+        An `interruptible` step is also aborted when the job is cancelled or the lease is lost.
+        """
         lease_loss = self._lease.lost if interruptible else None
         try:
             return await self._runner.run_step(
@@ -264,12 +301,12 @@ class BackupAttempt:
         return self._context.repositories.get(self._job.repository, Lane.BACKUP)
 
     async def _check_repository(self) -> None:
-        """Check the repository, and announce the job there, before any replica is drained."""
+        """Check that the repository is usable and register the job as a writer, before any replica is drained."""
         repository = self._repository
         seconds = self._timeouts.check_ms / 1000
         with self._runner.outlast_outages(self._repository.location):
             if self._backup.node_id:
-                # An earlier attempt has passed the whole check. But it may have failed because the repository hangs.
+                # An earlier attempt passed the full check, but it may have failed later because the repository hangs.
                 self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
                 await repository.check_writable(create=False)
             else:
@@ -279,11 +316,12 @@ class BackupAttempt:
             await self._writer.announce()
 
     async def _check_before_first_attempt(self) -> None:
+        """Check that the coordinator and the nodes can write to the repository, and that no lineage conflicts."""
         repository = self._repository
         request = self._backup.request
         is_new = not repository.expected_protection.id
         await repository.check_writable(create=request.create_repository)
-        # Both take several round trips to a distant bucket, so they run at the same time.
+        # Run both checks concurrently, because each takes several round trips to a remote bucket.
         results = await asyncio.gather(
             self._context.lineage_checker.check_lineage_conflicts(repository, on_progress=self._runner.report_progress),
             self._check_node_access(is_new_repository=is_new),
@@ -294,7 +332,11 @@ class BackupAttempt:
                 raise result
 
     async def _check_node_access(self, *, is_new_repository: bool) -> None:
-        """Ask the nodes whether they can write to the repository. Raises NodeCannotWrite if none can."""
+        """Check which nodes can write to the repository, so that the others are avoided when choosing a replica.
+
+        Raises:
+            NodeCannotWrite: no node can write to it.
+        """
         repository = self._repository
         backup = self._backup
 
@@ -307,40 +349,48 @@ class BackupAttempt:
 
         access = await survey_access()
         if is_new_repository and access.find_total_outage():
-            # Either an outage has just begun, or only the coordinator can use the address, for example `localhost`.
+            # Either an outage has just begun, or the address works only on the coordinator (`localhost`, for example).
+            # If the coordinator gets through again and the nodes still do not, the address is the problem.
             await repository.check_writable(create=False)
             access = await survey_access()
             if error := access.find_total_outage():
                 raise error
+
         self._unreachable_nodes.update(access.unreachable)
         backup.failed_nodes[:] = sorted({*backup.failed_nodes, *access.refused})
         for refusal in access.refused.values():
             self._runner.add_event(refusal.message())
         for node_id, outage in access.unreachable.items():
             if isinstance(outage, errors.RepositoryUnreachable):
-                self._runner.add_event(f"the repository does not answer node {node_id}: {outage.fields['detail']}")
+                self._runner.add_event(f"node {node_id} cannot reach the repository: {outage.fields['detail']}")
 
-    async def _choose(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
-        """Choose the replica; `node_id` 0: any. Wait for an election, or for a node that catches up or restarts."""
+    async def _wait_for_replica(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
+        """Choose the replica to back up, and record the choice in the job. A `node_id` of 0 allows any node.
+
+        Keep polling while the cluster is likely to recover: during an election, while a node catches up, or after a
+        failed attempt, whose node may be restarting. The caller enforces `timeout_ms`.
+        """
         backup = self._backup
         is_retry = self._job.attempts > 1
+        # Insist on a replica that can be drained for half of the timeout. After that, a serving replica will do.
+        spare_wait_s = timeout_ms / 2000
         while True:
             may_recover = is_retry
             try:
                 jobs = [entry.value for entry in await self._context.store.list_newest_first()]
                 survey = await cluster.survey_cluster(self._nodes)
                 if survey.lease is not None and is_own_lease(survey.lease, self._job):
-                    # The release by an earlier attempt has failed, or its request has arrived late.
+                    # An earlier attempt failed to release its lease, or its lease was granted late.
                     await self._nodes.release_lease(survey.lease.epoch)
                     survey = replace(survey, lease=None)
+
                 may_recover |= survey.transient
                 criteria = replace(
                     build_criteria(backup.request, jobs, clock_ms()),
                     node_id=node_id,
                     tried=frozenset(backup.failed_nodes) - {node_id},
                     unreachable=self._unreachable_nodes,
-                    # In the second half of the time, a replica that keeps serving will do.
-                    wait_for_spare=may_recover and self._runner.idle_s < timeout_ms / 2000,
+                    wait_for_spare=may_recover and self._runner.idle_s < spare_wait_s,
                 )
                 replica = choose_replica(survey, criteria)
                 break
@@ -350,57 +400,77 @@ class BackupAttempt:
                 self._timeout_error = error
                 self._runner.add_event(f"no replica can be used yet: {error.message()}")
                 await asyncio.sleep(self._timeouts.poll_ms / 1000)
+
+        self._record_choice(replica, survey)
+        return replica
+
+    def _record_choice(self, replica: ReplicaCandidate, survey: ClusterSurvey) -> None:
+        backup = self._backup
         self._voters = [voter.node_id for voter in survey.replicas if voter.healthy]
         self._job.snapshot_id = generate_id()
-        backup.node_id, backup.replicas, backup.epoch = replica.node_id, len(survey.replicas), 0
+        backup.node_id = replica.node_id
+        backup.replicas = len(survey.replicas)
+        backup.epoch = 0
         backup.drained = replica.drain
         backup.drain_reason = replica.drain_reason
         self._runner.add_event(f"node {replica.node_id} was chosen: {replica.reason}")
-        return replica
 
     async def _transfer_leadership(self) -> None:
         """Make another node the leader, because a leader is never drained."""
         node_id = self._backup.node_id
-        if await self._nodes.transfer_leadership(0) == node_id:
-            self._give_up_drain(ClusterDegraded(detail=f"node {node_id} leads, and no other node became the leader"))
+        leader_id = await self._nodes.transfer_leadership(0)
+        if leader_id == node_id:
+            self._give_up_drain(ClusterDegraded(detail=f"node {node_id} is the leader, and no other node took over"))
             return
         self._runner.report_progress()
-        # The new leader must first hear from all nodes. Until then it refuses to have one drained.
-        replica = await self._choose(node_id, self._timeouts.choose_ms)
+        # The new leader refuses to drain a node until it has heard from all nodes, so wait for that.
+        replica = await self._wait_for_replica(node_id, self._timeouts.choose_ms)
         if replica.is_leader and replica.drain:
-            raise ClusterDegraded(detail=f"node {node_id} leads again, after another node had become the leader")
+            raise ClusterDegraded(detail=f"node {node_id} became the leader again after the leadership transfer")
 
     def _give_up_drain(self, error: ClusterDegraded) -> None:
-        """Read the replica while it serves, because the cluster has changed since the choice. Or else raise `error`."""
+        """Fall back to a backup without a drain, because the cluster changed after the replica was chosen.
+
+        Raise `error` instead if no drain was planned, or if the request requires one.
+        """
         if not self._backup.drained or self._backup.request.drain == DRAIN_ALWAYS:
             raise error
-        self._backup.drained, self._backup.drain_reason = False, error.message()
+        self._backup.drained = False
+        self._backup.drain_reason = error.message()
 
     @contextlib.asynccontextmanager
     async def _hold_lease(self) -> AsyncIterator[ImpactTracker]:
-        """Hold the lease while the block runs. After a lease time without progress, the replica serves under it."""
+        """Acquire the lease, renew it while the block runs, and then release it. Yield the client latency tracker.
+
+        If the job makes no progress for a full lease TTL, the replica returns to service, but the job keeps the lease.
+        """
         try:
-            # A cancel waits for the answer, because a lease that is granted must be released.
+            # Not interruptible, because we must learn whether the lease was granted in order to release it.
             tracker = await self._run_step(
                 BackupStep.ACQUIRE, self._acquire_lease(), self._timeouts.acquire_ms, interruptible=False
             )
             with self._lease.keep_alive():
                 yield tracker
         except Exception:
-            # Not `finally`: a coordinator that abandons the job leaves the lease to the next one.
+            # This is not a `finally` block, because an abandoned job must leave its lease for the next coordinator.
             await self._release_lease()
             raise
         await self._release_lease()
 
     async def _acquire_lease(self) -> ImpactTracker:
+        """Measure the baseline client latency, and then acquire the lease, which starts the drain if one is planned."""
         backup = self._backup
-        # If another coordinator has taken over the job, this one stops here, before it drains a replica.
+        # After a takeover this commit never returns, which stops a former leader before it drains a replica.
         await self._runner.commit()
+
         monitor = LatencyMonitor(self._nodes, self._voters)
         baseline = (await monitor.poll_latencies()).summary
-        # Only the first attempt sees the latencies without a backup.
-        tracker = ImpactTracker(monitor, backup.clients.before if backup.clients.HasField("before") else baseline)
+        if backup.clients.HasField("before"):
+            # Keep the first attempt's baseline, because later measurements are affected by the backup itself.
+            baseline = backup.clients.before
+        tracker = ImpactTracker(monitor, baseline)
         backup.clients.CopyFrom(tracker.impact)
+
         try:
             await self._lease.acquire()
         except ClusterDegraded as error:
@@ -412,15 +482,15 @@ class BackupAttempt:
         return tracker
 
     async def _await_drained(self) -> None:
-        """Wait for the drain. If that takes a whole lease time, continue with a replica that serves."""
+        """Wait until the replica is drained. If that takes a full lease TTL, continue without a drain."""
         await cluster.await_drained(
             self._nodes, self._backup.node_id, self._lease.epoch, lambda: self._lease.keeps_serving
         )
         if not self._lease.keeps_serving:
-            self._runner.add_event(f"node {self._backup.node_id} gets no new work from clients")
+            self._runner.add_event(f"node {self._backup.node_id} no longer receives client requests")
 
     async def _propose_checkpoint(self) -> CheckpointPosition:
-        """Write the checkpoint command to the log. Its log position is that of the snapshot."""
+        """Append the checkpoint command to the Raft log. Its position becomes the snapshot's log position."""
         position = await self._nodes.checkpoint(self._lease.epoch, verify=True)
         self._runner.add_event(f"the log position is term {position.term}, index {position.index}")
         return position
@@ -431,10 +501,15 @@ class BackupAttempt:
         )
         self._runner.add_event("checkpoint created")
 
-    async def _upload_and_confirm(
-        self, position: CheckpointPosition, tracker: ImpactTracker
-    ) -> tuple[bytes, dict[int, str]]:
-        """Return the draft of the manifest, and the content ids by node. Another replica that fails has no vote."""
+    async def _upload_and_confirm(self, position: CheckpointPosition, tracker: ImpactTracker) -> _VerifiedDraft:
+        """Have the replica upload its checkpoint, return it to service, and compare the result with the other replicas.
+
+        Replicas that do not respond have no vote. `tracker` measures client latency throughout.
+
+        Raises:
+            ChecksumMismatch: the uploaded records do not match the replica's own checksums.
+            ReplicaDiverged: the snapshot does not match a majority of the replicas.
+        """
         runner = self._runner
         stall_s = self._timeouts.stall_ms / 1000
         loop = asyncio.get_running_loop()
@@ -446,10 +521,13 @@ class BackupAttempt:
             except QuiesceError as error:
                 if not is_error(error, reasons.checksum_mismatch):
                     raise
-                # The other replicas show whether only this one is at fault.
-                draft, content, mismatch = b"", ReplicaContentId(self._backup.node_id, mismatched=True), error
+                # Compare the replicas before failing, to find out whether only this replica is at fault.
+                mismatch = error
+                draft = b""
+                content = ReplicaContentId(self._backup.node_id, mismatched=True)
             runner.report_progress()
-            self._lease.return_replica_to_service("its checkpoint is read")
+            self._lease.return_replica_to_service("its checkpoint has been read")
+
             refusal, content_ids = await confirm_with_replicas(
                 runner,
                 self._nodes,
@@ -460,29 +538,44 @@ class BackupAttempt:
                 upload_s=loop.time() - started_s,
             )
         runner.add_event(describe_impact(self._backup.clients))
-        if failure := mismatch or refusal:
-            raise failure
-        return draft, content_ids
+
+        if mismatch is not None:
+            raise mismatch
+        if refusal is not None:
+            raise refusal
+        return _VerifiedDraft(draft, content_ids)
 
     async def _prepare_publication(self, position: CheckpointPosition) -> SnapshotOrigin:
-        """Read the lineage, and renew the lease once more: a job may publish only while it holds the lease."""
+        """Read the lineage for the manifest, and renew the lease, because a job may publish only while it holds it."""
         lineage_fields = await self._context.lineage_checker.build_manifest_fields()
         await self._lease.renew()
         self._runner.add_event(f"the lease of epoch {self._lease.epoch} is still valid")
         return SnapshotOrigin(self._job.policy, self._backup.manual_run, position.time_ms, lineage_fields)
 
-    async def _publish(self, draft: bytes, content_ids: dict[int, str], origin: SnapshotOrigin) -> None:
+    async def _record_intent_and_publish(self, draft: _VerifiedDraft, origin: SnapshotOrigin) -> None:
+        """Mark the job's publication as in doubt, write the manifest, and then mark the publication as done.
+
+        Writing the manifest is what makes the snapshot visible. "In doubt" tells whichever coordinator continues the
+        job that the manifest may exist. A failed write stays in doubt, unless the error proves nothing was written.
+        """
         job = self._job
         backup = self._backup
         impact = await build_manifest_impact(self._nodes, job)
-        # A coordinator that takes over after this commit settles the publication. After an earlier takeover, this
-        # coordinator stops here.
+
+        # If a takeover happens after this commit, the new leader sees that it must check for the manifest. If one has
+        # already happened, the commit never returns, so the manifest is not written.
         backup.publication = PUBLICATION_IN_DOUBT
         await self._runner.commit()
+
         try:
             with self._runner.outlast_outages(self._repository.location):
                 await self._repository.publish_draft(
-                    draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
+                    draft.encoded_manifest,
+                    backup.epoch,
+                    impact,
+                    draft.content_ids_by_node,
+                    origin,
+                    self._runner.report_progress,
                 )
         except QuiesceError as error:
             if is_error(error, *_NOT_PUBLISHED_ERRORS):
@@ -491,34 +584,47 @@ class BackupAttempt:
         backup.publication = PUBLICATION_DONE
         self._runner.add_event(f"snapshot {job.snapshot_id} is published")
 
-    async def _settle(self, *, may_wait: bool = True) -> None:
-        """Resolve a publication that is in doubt. If the repository does not answer, it stays so, and the job fails."""
+    async def _settle_publication(self, *, may_wait: bool = True) -> None:
+        """Resolve a publication that is in doubt. If the repository is down, the doubt remains and the job fails."""
         if self._backup.publication == PUBLICATION_IN_DOUBT:
-            withdrawal = self._withdraw(may_wait=may_wait)
+            withdrawal = self._withdraw_unless_published(may_wait=may_wait)
             with contextlib.suppress(StepFailed):
                 await self._run_step(BackupStep.SETTLE, withdrawal, self._timeouts.settle_ms, interruptible=False)
 
-    async def _withdraw(self, *, may_wait: bool) -> None:
-        """Take the name of the manifest, so that a late write of it fails. If the manifest is there, it counts."""
+    async def _withdraw_unless_published(self, *, may_wait: bool) -> None:
+        """Resolve a manifest write whose outcome is unknown, and record in the job whether the snapshot was published.
+
+        This tries to create a placeholder (a withdrawal) at the manifest's key, so that a delayed write fails. If the
+        manifest is already there, the backup has succeeded. Errors are retried for up to `settle_ms`. With `may_wait`,
+        a pending bucket request may wait out an outage beyond that timeout.
+        """
         job = self._job
         while True:
             try:
                 with self._runner.outlast_outages(self._repository.location) if may_wait else contextlib.nullcontext():
                     is_withdrawn = await self._repository.withdraw_snapshot(
-                        job.snapshot_id, f"job {job.id} went on without it"
+                        job.snapshot_id, f"job {job.id} continued without it"
                     )
                 break
             except QuiesceError as error:
-                self._runner.add_event(f"it is not known yet whether the snapshot was published: {error.message()}")
-                # The request may have waited for a whole outage.
+                self._runner.add_event(f"cannot determine yet whether the snapshot was published: {error.message()}")
+                # The failed request may already have waited out a long outage, so do not start another such wait.
                 if self._runner.idle_s * 1000 >= self._timeouts.settle_ms:
                     raise
                 await asyncio.sleep(self._timeouts.poll_ms / 1000)
-        self._backup.publication = PUBLICATION_UNSPECIFIED if is_withdrawn else PUBLICATION_DONE
-        self._runner.add_event(f"snapshot {job.snapshot_id} is {'withdrawn' if is_withdrawn else 'published'}")
+
+        if is_withdrawn:
+            self._backup.publication = PUBLICATION_UNSPECIFIED
+            self._runner.add_event(f"snapshot {job.snapshot_id} is withdrawn")
+        else:
+            self._backup.publication = PUBLICATION_DONE
+            self._runner.add_event(f"snapshot {job.snapshot_id} is published")
 
     async def _release_lease(self) -> None:
-        """Release the lease, and wait until the replica serves. A failure is only logged, because the lease expires."""
+        """Release the lease, and wait until the replica is back in service.
+
+        Failures are only logged, because the lease expires by itself.
+        """
         backup = self._backup
         timeouts = self._timeouts
         with contextlib.suppress(StepFailed):

@@ -1,4 +1,4 @@
-"""Checks and admits the requests for backups. One backup runs at a time."""
+"""Connects backups to the job manager: validates requests, admits one backup at a time, and calls `run_backup`."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 
 def build_backup_job(request: CreateBackupRequest) -> Job:
-    """Return the job for a request."""
+    """Build a new backup job to pass to `JobManager.start`."""
     return Job(
         kind=JOB_KIND_BACKUP, step=BackupStep.CHECK, request_id=request.request_id, backup=BackupReport(request=request)
     )
 
 
 class BackupHandler(JobHandler):
-    """The jobs of backups."""
+    """The job handler for backups."""
 
     def __init__(
         self,
@@ -46,53 +46,63 @@ class BackupHandler(JobHandler):
         self.store = store
         self._client = client
         self._context = BackupContext(
-            client.admin, store, repositories, lineage_checker, timeouts, lambda: client.cluster_id or ""
+            nodes=client.admin,
+            store=store,
+            repositories=repositories,
+            lineage_checker=lineage_checker,
+            timeouts=timeouts,
+            get_cluster_id=lambda: client.cluster_id or "",
         )
 
     async def prepare(self, job: Job) -> None:
-        """Add the defaults. Raises InvalidRequest, UnknownRepository, WrongCluster or UnknownDatabase."""
+        """Validate a new job's request, and fill in its defaults, the job id and the repository address.
+
+        Raises:
+            InvalidRequest, UnknownRepository, WrongCluster, UnknownDatabase: the request is rejected.
+        """
         request = job.backup.request
         repositories = self._context.repositories
         repository = repositories.get(request.repository)
         request.lease_ms = request.lease_ms or self._context.timeouts.lease_ms
         if not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
             raise InvalidRequest(
-                detail=f"lease_ms is {request.lease_ms}, not between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
+                detail=f"lease_ms must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}, but is {request.lease_ms}"
             )
-        if (
-            request.cluster_id
-            and (actual_id := (await survey_cluster(self._client.admin)).cluster_id) != request.cluster_id
-        ):
-            raise WrongCluster(actual=actual_id, expected=request.cluster_id)
+        if request.cluster_id:
+            survey = await survey_cluster(self._client.admin)
+            if survey.cluster_id != request.cluster_id:
+                raise WrongCluster(actual=survey.cluster_id, expected=request.cluster_id)
         await self._check_request(request)
+
         await repositories.known.load()
-        # Where the cluster has used a repository, an empty directory is a missing mount.
-        request.create_repository |= not repository.expected_protection.id
+        # Create the repository automatically only on first use. Later, an empty directory indicates a missing mount.
+        is_first_use = not repository.expected_protection.id
+        request.create_repository |= is_first_use
         request.DiscardUnknownFields()
         job.id = job.id or f"job-{generate_id()}"
         job.repository = repository.location
 
     async def _check_request(self, request: CreateBackupRequest | PreviewBackupRequest) -> None:
         if request.drain not in Drain.values():
-            raise InvalidRequest(detail=f"drain is {request.drain}, a value that this coordinator does not know")
-        # With such a snapshot, a restore could no longer tell which cluster has the newest state.
+            raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {request.drain}")
+        # Only a primary takes backups. Otherwise a restore could not determine which cluster has the newest state.
         replication = await self._client.admin.get_replication()
         if replication.role != CLUSTER_ROLE_PRIMARY:
             raise build_read_only_error(replication)
         for name in request.databases:
-            # Check this before a replica is drained in vain.
+            # Raises UnknownDatabase, before a replica is drained needlessly.
             await self._client.raw.get_definition(name)
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
-        """Raise LeaseInUse if another backup runs."""
+        """Raise LeaseInUse if another backup is running."""
         _check_none_is_running(jobs)
 
     async def run(self, runner: JobRunner) -> Job:
-        """Make the snapshot."""
+        """Run the backup, and return its result."""
         return await run_backup(runner, self._context)
 
     async def hand_over(self, job: Job) -> None:
-        """Return the replica to service. The next coordinator has no use for the lease."""
+        """Release the lease, so that the replica returns to service. The next coordinator acquires its own lease."""
         await release_own_lease(self._client.admin, job)
 
     async def preview_candidates(self, request: PreviewBackupRequest) -> list[ReplicaCandidate]:
@@ -105,7 +115,8 @@ class BackupHandler(JobHandler):
         jobs = [entry.value for entry in await self.store.list_newest_first()]
         _check_none_is_running(jobs)
         await self._check_request(request)
-        return rank_candidates(await survey_cluster(self._client.admin), build_criteria(request, jobs, clock_ms()))
+        survey = await survey_cluster(self._client.admin)
+        return rank_candidates(survey, build_criteria(request, jobs, clock_ms()))
 
 
 def _check_none_is_running(jobs: Sequence[Job]) -> None:

@@ -1,4 +1,8 @@
-"""What a backup asks the nodes: the state of the cluster, and the content ids of the replicas."""
+"""The queries that a backup sends to the nodes.
+
+They survey the cluster and its access to the repository, wait for a replica to reach a state, and collect the digests
+that verify a snapshot. `replicas.py` makes the decisions based on the results.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 log = structlog.get_logger()
 
 POLL_S = 0.1
-# A node usually reaches the awaited state within milliseconds. So the pauses begin with this one, and then double.
+# A node usually reaches the awaited state within milliseconds, so polling starts fast and backs off to `POLL_S`.
 _FIRST_POLL_S = 0.005
 # A node may be unreachable for a moment, for example while it restarts.
 UNREACHABLE_GRACE_S = 3.0
@@ -51,8 +55,8 @@ async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
     """Return the state of all voters, the leader and the lease.
 
     Raises:
-        Unavailable: no node answers.
-        NoLeader: none of the nodes that answer is the leader.
+        Unavailable: no node is reachable.
+        NoLeader: none of the reachable nodes is the leader.
     """
     responses = to_status_protos(await nodes.statuses())
     statuses = {member.node_id: response for member, response in responses}
@@ -64,10 +68,10 @@ async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
 
 
 async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
-    """Return the Unix milliseconds that the clocks of most nodes that answer have reached; 0: unknown.
+    """Return the median clock time of the reachable nodes in Unix milliseconds, or 0 if it is unknown.
 
     Raises:
-        Unavailable: no node answers.
+        Unavailable: no node is reachable.
     """
     statuses = [status for _, status in to_status_protos(await nodes.statuses()) if isinstance(status, NodeStatus)]
     return median_low([status.clock_ms for status in statuses if status.clock_ms] or [0])
@@ -75,16 +79,16 @@ async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
 
 @dataclass(slots=True)
 class RepositoryAccess:
-    """Which of the nodes that may upload can use a repository. The errors are by node id."""
+    """The result of asking the candidate nodes whether they can use a repository. Errors are keyed by node id."""
 
     asked_count: int = 0
     # These nodes cannot write to the repository.
     refused: dict[int, QuiesceError] = field(default_factory=dict)
-    # The repository does not answer these nodes now, or their check has timed out.
+    # These nodes cannot reach the repository right now, or their check timed out.
     unreachable: dict[int, QuiesceError] = field(default_factory=dict)
 
     def find_total_outage(self) -> QuiesceError | None:
-        """Return NodeCannotWrite if each node has said that it cannot use the repository, and one sees an outage."""
+        """Return NodeCannotWrite if every node reported a failure and at least one is an outage, otherwise None."""
         outages = {node: error for node, error in self.unreachable.items() if isinstance(error, RepositoryUnreachable)}
         if not outages or len(outages) + len(self.refused) < self.asked_count:
             return None
@@ -98,12 +102,12 @@ async def survey_repository_access(
 ) -> RepositoryAccess:
     """Ask the nodes whether they can write to a repository.
 
-    `node_id` is the only node to ask; 0: all that may upload. Failures that do not concern the repository, such as a
-    missing leader, are left to the later steps of the backup.
+    Only `node_id` is asked, or, if it is 0, every healthy voter that is not excluded from backups. Failures unrelated
+    to the repository, such as a missing leader, are left for the later steps of the backup to handle.
 
     Raises:
-        NodeCannotWrite: no node can.
-        NodeRefusesRepository: a node finds the repository unprotected. Another node must not write there instead.
+        NodeCannotWrite: none of the nodes can write to the repository.
+        NodeRefusesRepository: a node found the repository unprotected. The backup must not fall back to another node.
     """
 
     async def check_node_access(node: int) -> QuiesceError | None:
@@ -117,13 +121,14 @@ async def survey_repository_access(
         replicas = (await survey_cluster(nodes)).replicas
     except (NoLeader, Unavailable):
         return RepositoryAccess()
-    node_ids = [
-        replica.node_id
-        for replica in replicas
-        if replica.healthy and (replica.node_id == node_id or not (node_id or replica.nobackup))
-    ]
-    access = RepositoryAccess(len(node_ids))
-    for node, error in zip(node_ids, await asyncio.gather(*map(check_node_access, node_ids)), strict=True):
+    if node_id:
+        node_ids = [replica.node_id for replica in replicas if replica.healthy and replica.node_id == node_id]
+    else:
+        node_ids = [replica.node_id for replica in replicas if replica.healthy and not replica.nobackup]
+
+    access = RepositoryAccess(asked_count=len(node_ids))
+    errors = await asyncio.gather(*map(check_node_access, node_ids))
+    for node, error in zip(node_ids, errors, strict=True):
         if error is None:
             continue
         if is_error(error, reasons.node_refuses_repository):
@@ -133,14 +138,15 @@ async def survey_repository_access(
         elif isinstance(error, RepositoryUnreachable | DeadlineExceeded):
             access.unreachable[node] = error
         else:
-            log.info("it is unknown whether a node can write to the repository", node=node, error=error.message())
+            log.info("could not check whether a node can write to the repository", node=node, error=error.message())
+
     if access.refused and len(access.refused) == len(node_ids):
         raise next(iter(access.refused.values()))
     return access
 
 
 def find_leader(responses: list[tuple[Member, NodeStatus | QuiesceError]]) -> NodeStatus:
-    """Return the status of the leader. If two nodes claim to lead, the one with the later term is the leader."""
+    """Return the leader's status. If several nodes claim to be the leader, the highest term wins."""
     leaders = [
         response for _, response in responses if isinstance(response, NodeStatus) and response.role == NODE_ROLE_LEADER
     ]
@@ -155,40 +161,56 @@ def find_leader(responses: list[tuple[Member, NodeStatus | QuiesceError]]) -> No
 def _build_replica_status(
     member: Member, response: NodeStatus | QuiesceError | None, leader: NodeStatus
 ) -> ReplicaStatus:
+    """Combine a node's own status with the leader's view of it.
+
+    `member` is the node's entry in the leader's member list. `response` is the node's status, the error of the status
+    call, or None if the node was not asked.
+
+    In the result, `transient` means that the node is not ready but probably will be soon. `detail` describes its state
+    for use in messages.
+    """
     is_leader = member.node_id == leader.node_id
     healthy = serving = transient = False
-    if not isinstance(response, NodeStatus):
-        detail = (
-            f"does not answer ({response.fields.get('detail', response.reason)})" if response else "is not known yet"
-        )
+    if response is None:
+        detail = "has not reported its status yet"
+    elif not isinstance(response, NodeStatus):
+        cause = response.fields.get("detail", response.reason)
+        detail = f"does not answer ({cause})"
     elif not is_leader and member.HasField("active") and not member.active:
-        detail = "answers, but the leader does not hear of it"
+        detail = "is reachable, but has no contact with the leader"
         transient = True
     else:
         healthy = True
         serving = response.serving == SERVING_STATE_SERVING
         transient = response.serving == SERVING_STATE_CATCHING_UP
-        detail = f"is {ServingState.Name(response.serving).removeprefix('SERVING_STATE_')}"
+        state_name = ServingState.Name(response.serving).removeprefix("SERVING_STATE_")
+        detail = f"is {state_name}"
+
     diverged = member.node_id in leader.diverged_nodes
     if diverged:
         serving = False
         detail = "has diverged"
+
     match_index = leader.commit_index if is_leader or not member.HasField("match_index") else member.match_index
-    tags = _find_own_member(response)
     status = response if isinstance(response, NodeStatus) else NodeStatus()
+    backup_settings = _find_own_member(status)
     return ReplicaStatus(
-        member.node_id, healthy, serving, match_index, tags.backup_priority, tags.nobackup, transient, detail,
-        status.long_reads, diverged,
-    )  # fmt: skip
-
-
-def _find_own_member(response: NodeStatus | QuiesceError | None) -> Member:
-    # Each node reports only its own tags.
-    members = response.members if isinstance(response, NodeStatus) else ()
-    return next(
-        (member for member in members if isinstance(response, NodeStatus) and member.node_id == response.node_id),
-        Member(),
+        node_id=member.node_id,
+        healthy=healthy,
+        serving=serving,
+        match_index=match_index,
+        backup_priority=backup_settings.backup_priority,
+        nobackup=backup_settings.nobackup,
+        transient=transient,
+        detail=detail,
+        long_reads=status.long_reads,
+        diverged=diverged,
     )
+
+
+def _find_own_member(status: NodeStatus) -> Member:
+    """Return a node's entry in its own member list. Each node reports only its own backup settings."""
+    return next((member for member in status.members if member.node_id == status.node_id), Member())
 
 
 def get_active_lease(status: NodeStatus) -> CurrentLease | None:
@@ -197,22 +219,23 @@ def get_active_lease(status: NodeStatus) -> CurrentLease | None:
     if not status.HasField("lease") or lease.expires_ms <= status.log_time_ms:
         return None
     return CurrentLease(
-        lease.node_id,
-        lease.owner,
-        lease.reason,
-        compute_lease_end_ms(status),
-        lease.epoch,
-        lease.keep_serving,
+        node_id=lease.node_id,
+        owner=lease.owner,
+        reason=lease.reason,
+        expires_ms=compute_lease_end_ms(status),
+        epoch=lease.epoch,
+        keep_serving=lease.keep_serving,
     )
 
 
 async def fetch_active_lease(nodes: DaemonAdmin) -> CurrentLease | None:
-    """Return the lease in the leader's status, or None."""
-    return get_active_lease(find_leader(to_status_protos(await nodes.statuses())))
+    """Return the active lease according to the leader, or None."""
+    responses = to_status_protos(await nodes.statuses())
+    return get_active_lease(find_leader(responses))
 
 
 async def await_drained(nodes: DaemonAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
-    """Wait until a node is drained under the lease of `epoch`, or until the drain is given up."""
+    """Wait until a node is drained under the lease with this `epoch`, or until `is_given_up` returns true."""
 
     def is_drained(status: NodeStatus) -> bool:
         return is_given_up() or (status.serving == SERVING_STATE_DRAINED and status.lease.epoch == epoch)
@@ -223,7 +246,7 @@ async def await_drained(nodes: DaemonAdmin, node_id: int, epoch: int, is_given_u
 async def await_checkpoint(
     nodes: DaemonAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
 ) -> NodeStatus:
-    """Wait until a node has the checkpoint of `epoch`, which it takes at log index `index`.
+    """Wait until a node has created the checkpoint for the lease `epoch`, which it does on applying log entry `index`.
 
     `on_progress` is called whenever the node has applied more of the log.
 
@@ -255,19 +278,20 @@ async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
 
 
 async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
+    """Poll a node with exponential backoff until its status satisfies `predicate`, and return that status.
+
+    Transient errors are tolerated for `UNREACHABLE_GRACE_S`. There is no other deadline, because the caller cancels
+    the wait when the step times out or the lease is lost.
+    """
     loop = asyncio.get_running_loop()
     responded_at = loop.time()
     pause_s = _FIRST_POLL_S
-    # There is no deadline here: the caller cancels the wait. The caller also renews the lease, so it notices when the
-    # lease is lost.
     while True:
         try:
             status = (await nodes.status(node_id, timeout=UNREACHABLE_GRACE_S)).proto
         except QuiesceError as error:
-            if (
-                not (error.retryable or error.scope is Scope.CLUSTER)
-                or loop.time() - responded_at >= UNREACHABLE_GRACE_S
-            ):
+            is_transient = error.retryable or error.scope is Scope.CLUSTER
+            if not is_transient or loop.time() - responded_at >= UNREACHABLE_GRACE_S:
                 raise
         else:
             responded_at = loop.time()
@@ -278,21 +302,22 @@ async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[N
 
 
 PROGRESS_POLL_S = 0.5
-# Pause before the next request. A restarted node still has its checkpoint, so it can answer later.
+# The delay between retries. Retrying is worthwhile, because a node keeps its checkpoint across a restart.
 RETRY_PAUSE_S = 0.5
 
 
 class ReplicaVerification:
-    """Asks the other replicas whether they confirm a snapshot.
+    """Collects the digests and content ids that the other replicas have at a snapshot's log position.
 
-    Their digests suffice if all of them equal those of the snapshot. Otherwise each node reads all its records. Only
-    that shows which digests are right: a state transfer copies wrong ones, so they may be the majority.
+    The fast path asks only for each node's stored digests, which is enough if they all match the snapshot. Otherwise
+    every node reads all its records. Only a full read shows which digests are correct, because a state transfer copies
+    wrong digests, so they can be in the majority.
 
     Args:
-        nodes: the cluster.
-        node_ids: ids of the nodes.
-        request: what the nodes compute.
-        stall_s: maximum seconds without progress. After that the node is ignored.
+        nodes: the admin client for the cluster.
+        node_ids: the nodes to ask.
+        request: selects the checkpoint and the databases.
+        stall_s: a node is ignored after this many seconds without progress.
         on_progress: called whenever a node makes progress.
     """
 
@@ -313,14 +338,15 @@ class ReplicaVerification:
         self._progress: dict[int, ContentIdProgress] = {}
 
     async def collect_results(self, snapshot: ReplicaContentId, timeout_s: float) -> tuple[ReplicaContentId, ...]:
-        """Return the result of each node, after `timeout_s` seconds at most.
+        """Return one result per node. `timeout_s` applies only to the fast path.
 
-        If a replica is in doubt, the nodes get as long as they make progress. A hasty verdict could name the wrong one.
+        A full read continues as long as the nodes make progress, because partial results could blame the wrong replica.
         """
         if not snapshot.mismatched:
             self._request.digests_suffice = True
             results = await self._ask_nodes(timeout_s)
             if not any(_contradicts(result, snapshot) for result in results):
+                # Matching digests count as a confirmation of the snapshot's content id.
                 return tuple(
                     replace(result, content_id=snapshot.content_id, reason="") if _has_vote(result) else result
                     for result in results
@@ -329,6 +355,7 @@ class ReplicaVerification:
         return await self._ask_nodes(math.inf)
 
     async def _ask_nodes(self, timeout_s: float) -> tuple[ReplicaContentId, ...]:
+        """Query all nodes concurrently. Nodes that do not finish within `timeout_s` get a partial result."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         last_progress = dict(self._progress)
@@ -348,11 +375,12 @@ class ReplicaVerification:
 
     def _build_result(self, node_id: int, task: asyncio.Task[ReplicaContentId]) -> ReplicaContentId:
         progress = self._progress.get(node_id, ContentIdProgress())
-        reason = (
-            f"it had read {progress.pages_done} of {progress.pages_total} pages when it was not waited for any longer"
-        )
-        result = task.result() if task.done() else ReplicaContentId(node_id, reason=reason)
-        # The first report has the digests. So a node that does not finish still has a vote on them.
+        if task.done():
+            result = task.result()
+        else:
+            reason = f"it timed out after reading {progress.pages_done} of {progress.pages_total} pages"
+            result = ReplicaContentId(node_id, reason=reason)
+        # The digests arrive with the first report, so a node that does not finish still has a vote on them.
         return replace(
             result,
             checksum=progress.checksum,
@@ -361,6 +389,7 @@ class ReplicaVerification:
         )
 
     async def _request_content_id(self, node_id: int) -> ReplicaContentId:
+        """Query one node, retrying transient errors. A failure is described in the result, and never raised."""
         loop = asyncio.get_running_loop()
         retry_window_s = self._stall_s / 2
         deadline = loop.time() + retry_window_s
@@ -387,10 +416,10 @@ class ReplicaVerification:
             async for progress in responses:
                 self._progress[node_id] = progress
                 if self._request.digests_suffice and progress.definitions_digest and not progress.diverged:
-                    # A restarted node needs a worker for its digests. That worker stops now.
-                    return ReplicaContentId(node_id, reason="it has only reported its digests")
+                    # A restarted node runs a worker to get its digests. Closing the stream stops that worker.
+                    return ReplicaContentId(node_id, reason="it reported only its digests")
         if not progress.content_id:
-            return ReplicaContentId(node_id, reason="its worker ended without a result")
+            return ReplicaContentId(node_id, reason="its worker exited without a result")
         return ReplicaContentId(node_id, progress.content_id)
 
 

@@ -1,4 +1,4 @@
-"""What earlier backups show about the nodes. Pure. All lists of jobs are sorted newest first."""
+"""Derives from earlier backup jobs which nodes the next backup should avoid. Job lists must be sorted newest first."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAILURE_PENALTY_MS = 24 * 3_600_000
 def build_criteria(
     request: CreateBackupRequest | PreviewBackupRequest, jobs: Sequence[Job], now_ms: int
 ) -> ReplicaCriteria:
-    """Return the criteria for the replica of a request."""
+    """Return the criteria for choosing a replica, based on the request and on earlier jobs."""
     return ReplicaCriteria(
         request.node_id,
         last_used=next((job.backup.node_id for job in jobs if job.backup.node_id), 0),
@@ -29,10 +29,11 @@ def build_criteria(
 def find_recently_failed_nodes(jobs: Sequence[Job], now_ms: int) -> frozenset[int]:
     """Return the nodes whose last backup failed.
 
-    Failures older than a day are ignored, because only another backup can show that the node works again. A node that
-    differed from the majority is included until a later verification finds it equal.
+    Failures older than a day are ignored, because the node must be chosen again to show that it has recovered. A node
+    that diverged from the majority is included until a later verification finds that it matches.
     """
     failed = set(find_diverged_nodes(jobs))
+    # The newest job that involves a node decides, so older jobs are ignored for these nodes.
     decided_nodes = set(failed)
     for job in itertools.takewhile(lambda recent_job: recent_job.started_ms > now_ms - FAILURE_PENALTY_MS, jobs):
         failed.update(set(job.backup.failed_nodes) - decided_nodes)
@@ -43,7 +44,7 @@ def find_recently_failed_nodes(jobs: Sequence[Job], now_ms: int) -> frozenset[in
 
 
 def find_diverged_nodes(jobs: Sequence[Job], statuses: Collection[NodeStatus] = ()) -> frozenset[int]:
-    """Return the nodes that differed when a backup last compared them, unless their status shows a later repair."""
+    """Return the nodes that had diverged at their last verification, unless their status shows a later repair."""
     diverged: set[int] = set()
     decided_nodes: set[int] = set()
     for job in jobs:

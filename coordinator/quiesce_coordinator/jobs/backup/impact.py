@@ -1,4 +1,4 @@
-"""Measures what a backup costs clients: the latencies of their calls before it, and each second while it runs."""
+"""Measures a backup's impact on clients, by sampling their request latency before it and every second during it."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ log = structlog.get_logger()
 # Time between two samples.
 PERIOD_S = 1.0
 REQUEST_TIMEOUT_S = 0.8
-# An even number. A job is stored with its points, and a chart needs no more.
+# The timeline is stored with the job, so it is limited to what a chart needs. Must be even, as points merge in pairs.
 TIMELINE_POINTS = 120
 
 
 class LatencyTimeline:
-    """The p99 latencies over time. With too many points, two neighbours become one with the higher latencies."""
+    """The p99 latencies over time. When the timeline is full, adjacent points are merged, keeping the maximum."""
 
     def __init__(self) -> None:
         self.points: list[LatencyPoint] = []
-        # The number of samples that a point has, and that the last point has.
+        # How many samples a full point covers, and how many the last point covers so far.
         self._samples_per_point = 1
         self._last_point_samples = 1
 
     def add_sample(self, at_ms: int, reads: Latencies, writes: Latencies) -> None:
-        """Add a sample."""
+        """Merge a sample into the last point, or start a new point if the last one is full."""
         point = LatencyPoint(
             at_ms=at_ms, reads_p99_us=reads.compute_quantile_us(0.99), writes_p99_us=writes.compute_quantile_us(0.99)
         )
@@ -78,7 +78,7 @@ class ObservedLatency:
 
     @property
     def summary(self) -> ClientWait | None:
-        """The summary, or None if no node has reported a complete second."""
+        """The call counts and latency quantiles, or None if no node has reported a complete second."""
         if not self.seconds:
             return None
         return ClientWait(
@@ -93,38 +93,39 @@ class ObservedLatency:
 
 
 class LatencyMonitor:
-    """Asks nodes for their latencies repeatedly, and counts each second of each node once."""
+    """Polls the nodes for client latencies. A cursor per node ensures that no second is counted twice."""
 
     def __init__(self, nodes: DaemonAdmin, members: Sequence[int]) -> None:
         self._nodes = nodes
         self._since = dict.fromkeys(members, 0)
 
     async def poll_latencies(self) -> ObservedLatency:
-        """Return the latencies since the previous poll; 0 seconds if no node answers. Takes one second at most.
+        """Return the latencies since the previous poll. The first poll covers the last ten seconds.
 
-        The first poll covers the last ten seconds.
+        This takes at most one second. If no node responds, the result covers 0 seconds.
         """
         reports = await asyncio.gather(*map(self._fetch_node_latency, self._since))
-        # The nodes report the same period, so their seconds do not add up.
+        # The nodes report on the same period, so take the maximum duration instead of the sum.
         seconds = max((report.seconds for report in reports), default=0)
         return replace(sum(reports, ObservedLatency()), seconds=seconds)
 
     async def _fetch_node_latency(self, node: int) -> ObservedLatency:
         try:
             response = await self._nodes.get_client_latency(node, since=self._since[node], timeout_s=REQUEST_TIMEOUT_S)
-            reads, writes = Latencies.from_proto(response.reads), Latencies.from_proto(response.writes)
+            reads = Latencies.from_proto(response.reads)
+            writes = Latencies.from_proto(response.writes)
         except QuiesceError:
             # The next poll asks for the same seconds again.
             return ObservedLatency()
         except Exception:  # any error: a backup must not fail because of a measurement
-            log.exception("a node does not report the latency of clients", node=node)
+            log.exception("could not read client latencies from a node", node=node)
             return ObservedLatency()
         self._since[node] = response.second
         return ObservedLatency(response.seconds, reads, writes)
 
 
 class ImpactTracker:
-    """Adds up the latencies since the previous poll of `monitor`. `before` has those before the backup, if known."""
+    """Accumulates client latencies from the last poll of `monitor` onwards. `before` is the baseline, if known."""
 
     def __init__(self, monitor: LatencyMonitor, before: ClientWait | None) -> None:
         self._monitor = monitor
@@ -149,7 +150,8 @@ class ImpactTracker:
 
     async def _collect_samples(self, on_impact: Callable[[ClientImpact], None]) -> None:
         while True:
-            if (observed := await self._monitor.poll_latencies()).seconds:
+            observed = await self._monitor.poll_latencies()
+            if observed.seconds:
                 self._during += observed
                 self._timeline.add_sample(clock_ms(), observed.reads, observed.writes)
                 on_impact(self.impact)
@@ -157,9 +159,13 @@ class ImpactTracker:
 
 
 def describe_impact(impact: ClientImpact) -> str:
-    """Return a line for the job's event log; empty if nothing is known."""
-    before = f"; before the backup they {_describe_wait(impact.before)}" if impact.HasField("before") else ""
-    return f"clients {_describe_wait(impact.during)}{before}" if impact.HasField("during") else ""
+    """Return a line for the job's event log, or an empty string if nothing was measured."""
+    if not impact.HasField("during"):
+        return ""
+    text = f"clients {_describe_wait(impact.during)}"
+    if impact.HasField("before"):
+        text += f"; before the backup they {_describe_wait(impact.before)}"
+    return text
 
 
 def _describe_wait(wait: ClientWait) -> str:
@@ -169,11 +175,15 @@ def _describe_wait(wait: ClientWait) -> str:
 
 
 async def build_manifest_impact(nodes: DaemonAdmin, job: Job) -> dict[str, Any]:
-    """Return the facts for the manifest: how long each state of the replica lasted, and when each step began."""
+    """Return the manifest's `impact` section: client latencies, the replica's serving states, and the job's events.
+
+    The serving states are left empty if the replica is unreachable.
+    """
     backup = job.backup
     states: list[dict[str, Any]] = []
     with contextlib.suppress(QuiesceError):
-        states = _list_serving_states((await nodes.status(backup.node_id, timeout=5.0)).proto, job.started_ms)
+        status = await nodes.status(backup.node_id, timeout=5.0)
+        states = _list_serving_states(status.proto, job.started_ms)
     return {
         "job_id": job.id,
         "node_id": backup.node_id,

@@ -1,4 +1,9 @@
-"""The lease of one attempt of a backup. It excludes other backups, keeps the checkpoint, and may drain the replica."""
+"""The lease that a backup attempt holds in the cluster.
+
+The lease excludes other backups, keeps the checkpoint from being deleted, and optionally drains the replica. It is
+identified by its epoch, the log index at which it was granted. It expires unless it is renewed, so a dead coordinator
+cannot keep a replica out of service.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +20,29 @@ from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.server.daemon_client import DaemonAdmin
 
-# Pause before the next try to release a lease, because the cluster may be electing a leader.
+# The delay before retrying a release, which can fail while the cluster is electing a leader.
 _RELEASE_PAUSE_S = 0.2
-
-
-# A renewal may end a drain, so even a long lease retries soon.
+# Retry a failed renewal soon even if the lease is long, because a renewal is also how a replica returns to service.
 _MAX_RENEWAL_PAUSE_S = 2.0
+_DELETE_CHECKPOINT_TIMEOUT_S = 2.0
 
 
 def build_lease_owner(job_id: str, attempt: int = 1) -> str:
-    """Return the owner name in the lease of an attempt."""
+    """Return the owner name that an attempt uses for its lease."""
     return f"backup {job_id} ({attempt})" if attempt > 1 else f"backup {job_id}"
 
 
 def is_own_lease(lease: CurrentLease, job: Job) -> bool:
-    """Return whether a lease is of the job's attempt or an earlier one. A later one belongs to the next coordinator."""
-    return any(lease.owner == build_lease_owner(job.id, attempt + 1) for attempt in range(job.attempts))
+    """Return whether the job's current or an earlier attempt owns a lease. Later attempts belong to a successor."""
+    return any(lease.owner == build_lease_owner(job.id, attempt) for attempt in range(1, job.attempts + 1))
 
 
 async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> None:
-    """Release the lease of a job, if it has one. Without `epoch`, look it up. The caller limits the time."""
+    """Release the job's lease, if it holds one, and delete its checkpoint.
+
+    If `epoch` is 0, the lease is looked up first. Transient errors are retried forever, so the caller must set a
+    timeout.
+    """
     node_id = job.backup.node_id
     while True:
         try:
@@ -50,9 +58,10 @@ async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> Non
             if not error.retryable:
                 raise
             await asyncio.sleep(_RELEASE_PAUSE_S)
-    # The node removes its checkpoint when the lease ends. Ask for it too, in case the node has missed that.
-    with warn_on_error("a checkpoint is not deleted yet", QuiesceError, TimeoutError):
-        async with asyncio.timeout(2.0):
+
+    # The node normally deletes its checkpoint when the lease is released. Ask explicitly in case it missed the release.
+    with warn_on_error("could not delete a checkpoint yet", QuiesceError, TimeoutError):
+        async with asyncio.timeout(_DELETE_CHECKPOINT_TIMEOUT_S):
             await nodes.delete_checkpoint(node_id, epoch)
 
 
@@ -62,7 +71,7 @@ class BackupLease:
     Attributes:
         epoch: 0 until the lease is granted.
         keeps_serving: the replica was never drained, or is returning to service.
-        lost: gets the error when the lease has ended.
+        lost: a future that resolves to the error when the lease is lost.
     """
 
     def __init__(self, nodes: DaemonAdmin, runner: JobRunner) -> None:
@@ -71,7 +80,8 @@ class BackupLease:
         self._ttl_ms = runner.job.backup.request.lease_ms
         self._ttl_s = self._ttl_ms / 1000
         self._loop = asyncio.get_running_loop()
-        # The time of the last request that succeeded, so the lease never ends later here than in the cluster.
+        # When the last successful request was sent. Counting from there, the lease never expires later here than in
+        # the cluster.
         self._renewed_s = 0.0
         self._renew_now = asyncio.Event()
         self.epoch = 0
@@ -79,7 +89,13 @@ class BackupLease:
         self.lost: asyncio.Future[QuiesceError] = self._loop.create_future()
 
     async def acquire(self) -> None:
-        """Acquire the lease on the job's replica. Raises LeaseInUse, ClusterDegraded, or an error of the cluster."""
+        """Acquire the lease on the job's replica, and set `epoch`.
+
+        Raises:
+            LeaseInUse: another owner holds the lease.
+            ClusterDegraded: the cluster cannot spare the replica.
+            QuiesceError: the cluster is unavailable.
+        """
         job = self._runner.job
         owner = build_lease_owner(job.id, job.attempts)
         self.keeps_serving = not job.backup.drained
@@ -90,25 +106,26 @@ class BackupLease:
                     job.backup.node_id,
                     owner,
                     f"snapshot {job.snapshot_id}",
-                    self._ttl_ms / 1000,
+                    self._ttl_s,
                     keep_serving=self.keeps_serving,
                     soft=True,
                 )
                 self.epoch = granted.epoch
             except (LeaseInUse, OutcomeUnknown, DeadlineExceeded):
+                # This job may hold the lease despite the error, so check its owner.
                 lease = await fetch_active_lease(self._nodes)
                 if lease is None or not is_own_lease(lease, job):
                     raise
                 if (lease.owner, lease.keep_serving) == (owner, self.keeps_serving):
-                    # Only the answer was lost.
+                    # The lease was granted, and only the response was lost.
                     self.epoch = lease.epoch
                 else:
-                    # An earlier attempt has requested this lease, and it was granted late.
+                    # An earlier request was granted late. Release that lease and try again.
                     await self._nodes.release_lease(lease.epoch)
 
     @contextlib.contextmanager
     def keep_alive(self) -> Iterator[None]:
-        """Renew the lease while the block runs, and end the drain if the job makes no progress for the lease time."""
+        """Renew the lease while the block runs. Stop draining if the job makes no progress for a full lease TTL."""
         tasks = [asyncio.create_task(self._renew_until_lost()), asyncio.create_task(self._end_stalled_drain())]
         try:
             yield
@@ -117,34 +134,41 @@ class BackupLease:
                 task.cancel()
 
     def return_replica_to_service(self, reason: str) -> None:
-        """End the drain at once. The job keeps the lease, and with it the checkpoint."""
+        """Stop draining the replica immediately. The job keeps the lease, and therefore the checkpoint."""
         if not self.keeps_serving:
             self.keeps_serving = True
             self._runner.add_event(f"node {self._runner.job.backup.node_id} returns to service: {reason}")
             self._renew_now.set()
 
     async def renew(self) -> None:
-        """Renew the lease. Try until it ends, because hours of work must not be lost to an election.
+        """Renew the lease, retrying until it expires, so that a leader election does not waste hours of work.
 
         Raises:
-            LeaseLost: it has ended.
+            LeaseLost: the lease expired or was released.
         """
-        while (requested_s := self._loop.time()) < (expires_s := self._renewed_s + self._ttl_s):
+        while True:
+            requested_s = self._loop.time()
+            expires_s = self._renewed_s + self._ttl_s
+            if requested_s >= expires_s:
+                raise LeaseLost(epoch=self.epoch)
+
             try:
+                # Limit each request to a third of the TTL, so that one that hangs leaves time for a retry.
                 async with asyncio.timeout_at(min(requested_s + self._ttl_s / 3, expires_s)):
-                    await self._nodes.renew_lease(self.epoch, self._ttl_ms / 1000, keep_serving=self.keeps_serving)
+                    await self._nodes.renew_lease(self.epoch, self._ttl_s, keep_serving=self.keeps_serving)
             except LeaseLost:
                 raise
             except (QuiesceError, TimeoutError) as error:
-                self._runner.add_event(f"the lease was not renewed yet: {str(error) or 'the cluster does not answer'}")
+                cause = str(error) or "the cluster is not responding"
+                self._runner.add_event(f"could not renew the lease yet: {cause}")
                 await asyncio.sleep(min(self._ttl_s / 15, _MAX_RENEWAL_PAUSE_S))
             else:
-                # Two renewals may overlap. The answer to the older one must not shorten the lease.
+                # Two renewals can overlap, and a late response to the older one must not shorten the lease.
                 self._renewed_s = max(self._renewed_s, requested_s)
                 return
-        raise LeaseLost(epoch=self.epoch)
 
     async def _renew_until_lost(self) -> None:
+        """Renew the lease after each third of its TTL, or sooner if `_renew_now` is set."""
         try:
             while True:
                 with contextlib.suppress(TimeoutError):

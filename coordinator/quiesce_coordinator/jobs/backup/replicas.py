@@ -1,4 +1,4 @@
-"""Chooses the replica for a backup, and compares the content ids of the replicas. Pure.
+"""The decisions that a backup makes about replicas. This module does no I/O: `cluster.py` collects its inputs.
 
 `choose_replica` selects the replica, decides whether to drain it, and explains why. `compare_replicas` compares the
 checksums and content ids that the nodes have at one log position.
@@ -15,8 +15,8 @@ from quiesce.errors import ClusterDegraded, QuiesceError, build_lease_in_use_err
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 
-# Lags are compared in steps of this many log entries. Smaller differences change all the time, and must not always lead
-# to the same replica.
+# Lag is compared in steps of this many log entries. Smaller differences are noise, and must not cause the same replica
+# to be chosen every time.
 LAG_STEP = 1_024
 
 
@@ -25,7 +25,7 @@ class ReplicaStatus:
     """A voter of the cluster, as the coordinator sees it."""
 
     node_id: int
-    # The node answered, and the leader has heard from it recently.
+    # The node responded, and the leader has heard from it recently.
     healthy: bool
     serving: bool
     match_index: int = 0
@@ -38,20 +38,20 @@ class ReplicaStatus:
     detail: str = ""
     # Scans and views that have been open for a while. They would compete with the backup.
     long_reads: int = 0
-    # A backup has found that it differs from the majority. It serves no reads.
+    # An earlier backup found that the node differs from the majority, so it does not serve reads.
     diverged: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class CurrentLease:
-    """The lease that the cluster has granted. `expires_ms` is calendar time, for messages."""
+    """The lease that the cluster has granted. `expires_ms` is wall-clock time, for use in messages."""
 
     node_id: int
     owner: str
     reason: str
     expires_ms: int
     epoch: int
-    # The node has the lease without being drained.
+    # The node is not drained under this lease.
     keep_serving: bool = False
 
 
@@ -66,10 +66,9 @@ class ClusterSurvey:
 
     @property
     def transient(self) -> bool:
-        """Whether all problems of the cluster will probably be over soon."""
-        return any(replica.transient for replica in self.replicas) and all(
-            replica.healthy or replica.transient for replica in self.replicas
-        )
+        """Whether the cluster has problems, but all of them will probably resolve soon."""
+        has_transient_problem = any(replica.transient for replica in self.replicas)
+        return has_transient_problem and all(replica.healthy or replica.transient for replica in self.replicas)
 
     def compute_lag(self, replica: ReplicaStatus) -> int:
         """Return how many log entries a replica is behind the most advanced one."""
@@ -78,17 +77,17 @@ class ClusterSurvey:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaCriteria:
-    """What the request asks for, and what earlier attempts and backups have shown.
+    """The inputs for choosing a replica, taken from the request and from earlier attempts and backups.
 
     Attributes:
-        node_id: the only node to use; 0: any.
-        tried: nodes on which this job has failed.
-        last_used: the node of the previous backup; 0: none.
+        node_id: the only node to use, or 0 for any node.
+        tried: nodes on which this job already failed.
+        last_used: the node that the previous backup used, or 0 if there was none.
         failed: nodes whose last backup failed.
-        unreachable: nodes that the repository did not answer when this job began.
+        unreachable: nodes that could not reach the repository when this job started.
         drain: whether to drain the replica.
-        wait_for_spare: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks
-            again.
+        wait_for_spare: if the cluster cannot spare a replica, raise an error so that the caller can retry, instead of
+            falling back to a serving replica.
     """
 
     node_id: int = 0
@@ -125,31 +124,33 @@ def choose_replica(survey: ClusterSurvey, criteria: ReplicaCriteria) -> ReplicaC
 
 
 def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
-    """Return all replicas, the best one first. Replicas that cannot be used come last.
+    """Return all replicas ordered from best to worst, with ineligible replicas last.
 
-    A good replica has not failed in this job, is not the leader, and its last backup did not fail. Among those the
-    order is by backup priority, then by the number of long reads, then by lag, and the node of the previous backup
-    comes last. A node with the priority `never` is used only if the request names it.
+    Preferred replicas have not failed in this job, can reach the repository, are followers, and did not fail their last
+    backup. Ties are broken by backup priority, number of long reads and lag, and then by avoiding the node that the
+    previous backup used. A node with the priority `never` is used only if the request specifies it.
 
-    If no replica can be drained, or the request forbids it, the replica keeps serving. A replica that has failed in
-    this job may then be used again, because it may be the only one left.
+    If no replica can be drained, or the request forbids draining, the replica keeps serving during the backup. A
+    replica that already failed in this job is then eligible again, because it may be the only one left.
 
     Raises:
         UnknownNode, LeaseInUse, ClusterDegraded: see `choose_replica`.
     """
     node_ids = {replica.node_id for replica in survey.replicas}
     if criteria.node_id and criteria.node_id not in node_ids:
-        raise reasons.unknown_node(node_id=criteria.node_id, known=", ".join(map(str, sorted(node_ids))) or "none")
+        known_ids = ", ".join(map(str, sorted(node_ids)))
+        raise reasons.unknown_node(node_id=criteria.node_id, known=known_ids or "none")
     if survey.lease is not None:
         raise build_lease_in_use_error(
             survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms
         )
+
     if criteria.drain == DRAIN_NEVER:
         return _rank_without_drain(survey, criteria, "the request does not allow draining")
     try:
         return _rank_for_drain(survey, criteria)
     except ClusterDegraded as error:
-        # It is useless to wait for a diverged replica.
+        # There is no point in waiting for a diverged replica.
         wait_for_spare = criteria.wait_for_spare and not any(replica.diverged for replica in survey.replicas)
         if criteria.drain == DRAIN_ALWAYS or wait_for_spare:
             raise
@@ -157,6 +158,7 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
 
 
 def _rank_for_drain(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
+    """Rank the replicas for a backup with a drain. Raises ClusterDegraded if the cluster cannot spare a replica."""
     if down := [replica for replica in survey.replicas if not replica.healthy or replica.diverged]:
         raise ClusterDegraded(detail="; ".join(f"node {replica.node_id} {replica.detail}" for replica in down))
     exclusions = {replica.node_id: _find_exclusion_reason(replica, criteria) for replica in survey.replicas}
@@ -164,18 +166,18 @@ def _rank_for_drain(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
     # One replica is drained, and at least one other must serve in the meantime.
     serving = [replica for replica in survey.replicas if replica.serving]
     if len(serving) < 2:
-        raise ClusterDegraded(detail=f"node {serving[0].node_id} is the only one that serves clients")
+        raise ClusterDegraded(detail=f"node {serving[0].node_id} is the only node serving clients")
     return _sort_candidates(survey, criteria, exclusions, drain=True, drain_reason="the other replicas serve")
 
 
 def _rank_without_drain(survey: ClusterSurvey, criteria: ReplicaCriteria, drain_reason: str) -> list[ReplicaCandidate]:
     retry_criteria = replace(criteria, tried=frozenset())
-    exclusions = {
-        replica.node_id: _find_exclusion_reason(replica, retry_criteria)
-        if replica.healthy
-        else replica.detail or "is down"
-        for replica in survey.replicas
-    }
+    exclusions = {}
+    for replica in survey.replicas:
+        if replica.healthy:
+            exclusions[replica.node_id] = _find_exclusion_reason(replica, retry_criteria)
+        else:
+            exclusions[replica.node_id] = replica.detail or "is down"
     _require_eligible_replica(exclusions, criteria)
     return _sort_candidates(survey, criteria, exclusions, drain=False, drain_reason=drain_reason)
 
@@ -189,13 +191,19 @@ def _require_eligible_replica(exclusions: Mapping[int, str], criteria: ReplicaCr
 def _sort_candidates(
     survey: ClusterSurvey, criteria: ReplicaCriteria, exclusions: Mapping[int, str], *, drain: bool, drain_reason: str
 ) -> list[ReplicaCandidate]:
+    """Return a candidate for each replica, best first.
+
+    `exclusions` maps each node id to the reason why it cannot be used, or to an empty string if it is eligible.
+    """
+
     def build_sort_key(replica: ReplicaStatus) -> tuple[int, ...]:
+        # The most important criterion comes first. Lower is better, and False sorts before True.
         return (
             bool(exclusions[replica.node_id]),
-            replica.node_id in criteria.tried,
-            replica.node_id in criteria.unreachable,
+            replica.node_id in criteria.tried,  # this job already failed on it
+            replica.node_id in criteria.unreachable,  # it could not reach the repository
             replica.node_id == survey.leader_id,
-            replica.node_id in criteria.failed,
+            replica.node_id in criteria.failed,  # its last backup failed
             -replica.backup_priority,
             replica.long_reads,
             survey.compute_lag(replica) // LAG_STEP,
@@ -217,55 +225,65 @@ def _sort_candidates(
 
 
 def _find_exclusion_reason(replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
-    """Return why a healthy replica cannot be used, or an empty text."""
+    """Return why a healthy replica cannot be used, or an empty string if it is eligible."""
     if not replica.serving:
-        return replica.detail or "serves no clients"
+        return replica.detail or "is not serving clients"
     if criteria.node_id not in (0, replica.node_id):
-        return f"is not node {criteria.node_id}, which the request names"
+        return f"is not the requested node {criteria.node_id}"
     if replica.node_id in criteria.tried:
-        return "has failed in this backup"
+        return "already failed in this backup"
     if replica.nobackup and criteria.node_id != replica.node_id:
-        return "has the backup_priority `never`"
+        return "has backup_priority set to `never`"
     return ""
 
 
 def _describe_candidate(
     survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria, *, drain: bool
 ) -> str:
-    lag = survey.compute_lag(replica)
-    leader_text = "leads; another node would become the leader first" if drain else "leads"
-    remarks = [
-        leader_text if replica.node_id == survey.leader_id else "does not lead",
-        "its last backup failed" if replica.node_id in criteria.failed else "",
-        f"backup_priority {replica.backup_priority}" if replica.backup_priority else "",
-        f"{replica.long_reads} long {'read' if replica.long_reads == 1 else 'reads'}" if replica.long_reads else "",
-        f"{lag:,} log {'entry' if lag == 1 else 'entries'} behind" if lag else "",
-        "was the last one used" if replica.node_id == criteria.last_used else "",
-    ]
-    return ", ".join(remark for remark in remarks if remark)
+    """Describe the factors that determined an eligible replica's rank, for the job's events and for previews."""
+    if replica.node_id != survey.leader_id:
+        remarks = ["is a follower"]
+    elif drain:
+        remarks = ["is the leader; leadership would be transferred first"]
+    else:
+        remarks = ["is the leader"]
+
+    if replica.node_id in criteria.failed:
+        remarks.append("its last backup failed")
+    if replica.backup_priority:
+        remarks.append(f"backup_priority {replica.backup_priority}")
+    if replica.long_reads:
+        noun = "read" if replica.long_reads == 1 else "reads"
+        remarks.append(f"{replica.long_reads} long {noun}")
+    if lag := survey.compute_lag(replica):
+        noun = "entry" if lag == 1 else "entries"
+        remarks.append(f"{lag:,} log {noun} behind")
+    if replica.node_id == criteria.last_used:
+        remarks.append("was used for the previous backup")
+    return ", ".join(remarks)
 
 
-# How many characters of a content id messages show. They are enough to tell two ids apart.
+# Messages shorten content ids to this length, which is enough to tell them apart.
 _SHORT_ID_CHARACTERS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaContentId:
-    """What a node has at the log position, or the reason why that is not known."""
+    """The digests of a node's data at the snapshot's log position. `reason` explains a missing content id."""
 
     node_id: int
-    # The node has computed it, or has confirmed that of the snapshot by `checksum` and `definitions_digest`.
+    # Either computed by the node, or copied from the snapshot because `checksum` and `definitions_digest` match it.
     content_id: str = ""
     reason: str = ""
     # The node has no content id because its store is damaged.
     damaged: bool = False
     # The node has no content id because its records do not match its own checksums.
     mismatched: bool = False
-    # The digest of its rolling checksums, which is known before any record is read. Empty: not reported.
+    # The digest of the node's rolling checksums, which is available without reading records. Empty if not reported.
     checksum: str = ""
-    # Known together with `checksum`.
+    # The digest of the database definitions (the schema). It is reported together with `checksum`.
     definitions_digest: str = ""
-    # An earlier backup has found it to differ, so it read all records.
+    # An earlier backup found that the node had diverged, so it read all its records this time.
     was_diverged: bool = False
 
 
@@ -274,57 +292,69 @@ class ReplicaComparison:
     """The result of a verification.
 
     Attributes:
-        refusal: why the snapshot must not be published; None if it may be.
-        diverged: nodes that differ from the majority or have a damaged store, ascending.
-        agreeing: nodes whose content id equals that of the snapshot, ascending; empty if it is refused.
-        notes: lines for the job's event log.
+        refusal: why the snapshot must not be published, or None if it is accepted.
+        diverged: the sorted ids of the nodes that differ from the majority or have a damaged store.
+        agreeing: the sorted ids of the nodes whose content id matches the snapshot. Empty if the snapshot is refused.
+        events: lines for the job's event log.
     """
 
     refusal: QuiesceError | None
     diverged: tuple[int, ...]
     agreeing: tuple[int, ...]
-    notes: tuple[str, ...]
+    events: tuple[str, ...]
 
 
 def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContentId]) -> ReplicaComparison:
-    """Compare a replica's snapshot with the other replicas: first checksums and definitions, then the content ids.
+    """Decide by majority vote whether a snapshot may be published, and which replicas have diverged.
 
-    The majority of the nodes that answered is right. Without a majority it is unknown which replica is right, so the
-    snapshot is refused. If no other node answered, the snapshot is accepted without verification. A node that is known
-    to be faulty has no vote.
+    The nodes that responded vote in three rounds: on the checksum, on the schema, and on the content id. A node has no
+    vote if it is known to be faulty, or was outvoted in an earlier round. The snapshot must be in the majority in every
+    round, so a tie refuses it. If no other node responded, the snapshot is accepted without verification.
     """
     node_id = snapshot.node_id
-    content_id = snapshot.content_id
     results = [snapshot, *others]
     faulty = {result.node_id for result in results if result.damaged or result.mismatched or result.was_diverged}
+    checksums = {result.node_id: result.checksum for result in results if result.checksum}
+    schemas = {result.node_id: result.definitions_digest for result in results if result.definitions_digest}
+    content_ids = {result.node_id: result.content_id for result in results if result.content_id}
+
+    # How each outvoted node differs from the majority.
     differences: dict[int, str] = {}
-    disputes = []
-    for kind, digests in (
-        ("checksum", {result.node_id: result.checksum for result in results if result.checksum}),
-        ("schema", {result.node_id: result.definitions_digest for result in results if result.definitions_digest}),
-    ):
+    # The votes of each round in which the snapshot was not in the majority.
+    lost_rounds = []
+    for kind, digests in (("checksum", checksums), ("schema", schemas)):
         majority_digest = _find_majority_digest(digests, excluded_nodes=faulty | differences.keys())
         differences = _describe_differences(kind, digests, majority_digest) | differences
-        if digests.get(node_id, majority_digest) != majority_digest:
-            disputes.append(_format_digests_by_node(digests, majority_digest))
-    content_ids = {result.node_id: result.content_id for result in results if result.content_id}
+        if node_id in digests and digests[node_id] != majority_digest:
+            lost_rounds.append(_format_digests_by_node(digests, majority_digest))
+
     majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | differences.keys())
     differences |= _describe_differences("content id", content_ids, majority_id)
+    if snapshot.content_id != majority_id:
+        lost_rounds.append(_format_digests_by_node(content_ids, majority_id))
+
     agreeing = {node for node in content_ids if content_ids[node] == majority_id} - differences.keys()
-    diverged = differences.keys() | {result.node_id for result in results if result.damaged}
-    diverged |= {result.node_id for result in results if result.was_diverged} - agreeing
-    # If no replica matches its checksums, the cause is a bug in all of them. They must not all stop serving.
-    diverged |= {result.node_id for result in results if result.mismatched and agreeing}
-    notes = [note for result in others for note in _describe_replica_result(result)]
-    notes += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
-    refusal = None
-    if disputes:
-        refusal = reasons.replica_diverged(node_id=node_id, detail=disputes[0])
-    elif content_id != majority_id:
-        refusal = reasons.replica_diverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
-    elif len(content_ids) > 1:
-        notes.append(f"{format_node_ids(agreeing)} confirm the content id {_shorten_digest(content_id)}")
-    return ReplicaComparison(refusal, tuple(sorted(diverged)), () if refusal else tuple(sorted(agreeing)), tuple(notes))
+    diverged = _list_diverged_nodes(results, outvoted=differences.keys(), agreeing=agreeing)
+    events = [event for result in others for event in _describe_replica_result(result)]
+    events += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
+
+    if lost_rounds:
+        refusal = reasons.replica_diverged(node_id=node_id, detail=lost_rounds[0])
+        return ReplicaComparison(refusal=refusal, diverged=diverged, agreeing=(), events=tuple(events))
+    if len(content_ids) > 1:
+        events.append(f"{format_node_ids(agreeing)} confirm the content id {_shorten_digest(snapshot.content_id)}")
+    return ReplicaComparison(refusal=None, diverged=diverged, agreeing=tuple(sorted(agreeing)), events=tuple(events))
+
+
+def _list_diverged_nodes(
+    results: Sequence[ReplicaContentId], *, outvoted: Set[int], agreeing: Set[int]
+) -> tuple[int, ...]:
+    """Return the sorted ids of the nodes that must not serve reads after a vote."""
+    damaged = {result.node_id for result in results if result.damaged}
+    still_diverged = {result.node_id for result in results if result.was_diverged} - agreeing
+    # If no replica matches its own checksums, they probably share a bug, and must not all be taken out of service.
+    mismatched = {result.node_id for result in results if result.mismatched and agreeing}
+    return tuple(sorted({*outvoted, *damaged, *still_diverged, *mismatched}))
 
 
 def _find_majority_digest(digests: Mapping[int, str], excluded_nodes: Set[int]) -> str | None:
@@ -334,10 +364,10 @@ def _find_majority_digest(digests: Mapping[int, str], excluded_nodes: Set[int]) 
 
 
 def _describe_differences(kind: str, digests: Mapping[int, str], majority_digest: str | None) -> dict[int, str]:
-    """Return a text for each node whose digest is not the right one."""
+    """Return a description for each node whose digest differs from the majority. Without a majority, return none."""
     return {
         node: f"its {kind} at the log position is {_shorten_digest(digest)}, "
-        f"and that of the majority {_shorten_digest(majority_digest)}"
+        f"but the majority has {_shorten_digest(majority_digest)}"
         for node, digest in digests.items()
         if majority_digest is not None and digest != majority_digest
     }
@@ -351,10 +381,10 @@ def _describe_replica_result(result: ReplicaContentId) -> Iterator[str]:
 
 
 def _format_digests_by_node(digests: dict[int, str], majority_digest: str | None) -> str:
-    groups = sorted(
-        (sorted(node for node in digests if digests[node] == digest), digest) for digest in set(digests.values())
-    )
-    text = ", ".join(f"{format_node_ids(nodes)} {_shorten_digest(digest)}" for nodes, digest in groups)
+    nodes_by_digest: dict[str, list[int]] = {}
+    for node, digest in sorted(digests.items()):
+        nodes_by_digest.setdefault(digest, []).append(node)
+    text = ", ".join(f"{format_node_ids(nodes)} {_shorten_digest(digest)}" for digest, nodes in nodes_by_digest.items())
     return text if majority_digest is not None else f"{text}; there is no majority"
 
 

@@ -1,4 +1,4 @@
-"""The steps of a backup, and their limits."""
+"""The steps of a backup, with their timeouts and retry limits."""
 
 from __future__ import annotations
 
@@ -6,38 +6,52 @@ from enum import StrEnum
 
 import msgspec
 
-# A shorter lease would end in every election. A longer one could keep a replica drained for days.
+# A shorter lease would expire during every leader election.
 MIN_LEASE_MS = 3_000
+# A longer lease could keep a replica drained for days.
 MAX_LEASE_MS = 24 * 3_600_000
 
 
 class BackupStep(StrEnum):
-    """The steps of a backup, in order. attempt.py describes them."""
+    """The steps of a backup, in the order in which `BackupAttempt.run` performs them."""
 
+    # Check that the repository is usable.
     CHECK = "check"
+    # Choose the replica.
     CHOOSE = "choose"
+    # Transfer Raft leadership, if the replica to drain is the leader.
     LEADERSHIP = "leadership"
+    # Acquire the lease.
     ACQUIRE = "acquire"
+    # Wait until the replica is drained.
     DRAIN = "drain"
+    # Append the checkpoint command to the Raft log.
     PROPOSE = "propose"
+    # Wait until the replica has applied that command.
     CHECKPOINT = "checkpoint"
+    # Upload the checkpoint, and compare it with the other replicas.
     SNAPSHOT = "snapshot"
+    # Confirm that the job still holds the lease.
     FENCE = "fence"
+    # Write the manifest.
     PUBLISH = "publish"
+    # If the outcome of that write is unknown, find the manifest or withdraw the snapshot.
     SETTLE = "settle"
+    # Release the lease.
     RELEASE = "release"
+    # Wait until the replica is back in service.
     RETURN = "return"
 
 
 class JobTimeouts(msgspec.Struct, frozen=True):
-    """The timeouts of a backup in milliseconds, and its attempts. Operators set only `lease_ms` and `stall_ms`."""
+    """A backup's timeouts in milliseconds, and its retry limits. Only `lease_ms` and `stall_ms` are configurable."""
 
     lease_ms: int = 30_000
-    # Maximum time without an answer of a directory. It is short, because backups to other repositories wait. While a
-    # request to a bucket is pending, its own deadlines apply instead, here and in `stall_ms` and `settle_ms`.
+    # How long a directory repository may take to respond. It is short, because backups to other repositories have to
+    # wait. While a bucket request is pending, its own deadlines replace `check_ms`, `stall_ms` and `settle_ms`.
     check_ms: int = 15_000
     choose_ms: int = 10_000
-    # In place of `choose_ms` after the first attempt, because a failed node may be restarting.
+    # Replaces `choose_ms` after the first attempt, to give a failed node time to restart.
     recover_ms: int = 20_000
     leadership_ms: int = 25_000
     acquire_ms: int = 10_000
@@ -49,9 +63,9 @@ class JobTimeouts(msgspec.Struct, frozen=True):
     settle_ms: int = 30_000
     release_ms: int = 10_000
     return_ms: int = 10_000
-    # Pause before the cluster or the repository is asked again.
+    # The delay between retries of a request to the cluster or the repository.
     poll_ms: int = 1_000
-    # The job fails after so many failed attempts.
+    # The job fails after this many failed attempts.
     attempts: int = 3
-    # A job must end even if its coordinators keep dying.
+    # Limits interruptions, so that a job terminates even if its coordinators keep crashing.
     takeovers: int = 20

@@ -1,10 +1,13 @@
-"""Follows the workers of a backup: the one that uploads the pages, and those that verify the other replicas."""
+"""The snapshot step of a backup: one replica uploads its checkpoint, and the other replicas verify the result.
+
+The work runs in worker processes on the nodes. The coordinator only receives their progress and results, never records.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryUnreachable
@@ -27,7 +30,13 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 async def upload_pages(
     runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, writer_id: str, stall_s: float
 ) -> tuple[bytes, ReplicaContentId]:
-    """Have the replica upload its checkpoint. Return the draft of the manifest, and the digests of its content."""
+    """Have the chosen replica upload its checkpoint to the repository, and record the statistics in the job.
+
+    `writer_id` identifies the writer lease that protects the uploaded packs. `stall_s` is the idle timeout.
+
+    Returns:
+        The encoded draft manifest, and the digests to compare with the other replicas.
+    """
     backup = runner.job.backup
     request = TakeSnapshotRequest(
         epoch=backup.epoch,
@@ -41,36 +50,16 @@ async def upload_pages(
         writer_id=writer_id,
         stall_ms=round(stall_s * 1000),
     )
-    draft = b""
-    progress = SnapshotProgress()
-    was_overdue = False
     responses = nodes.take_snapshot(backup.node_id, request, idle_s=stall_s)
-    async with contextlib.aclosing(responses):  # type: ignore[type-var]
-        async for response in responses:
-            wait = copy.deepcopy(response.repository_wait)
-            runner.report_repository_wait(wait if response.HasField("repository_wait") else None)
-            # Look twice, because every request seems overdue after the worker was suspended.
-            if wait.is_overdue and was_overdue:
-                detail = f"node {backup.node_id} is {wait.operation}: {wait.problem}"
-                raise RepositoryUnreachable(repository=repository.location, detail=detail)
-            was_overdue = wait.is_overdue
-            draft = response.manifest_draft
-            response.ClearField("manifest_draft")
-            response.ClearField("repository_wait")
-            # A worker that repeats the same counters is stuck or waits, so only a change counts as progress.
-            if response != progress:
-                runner.report_progress()
-                runner.publish_progress(_build_counters(response))
-            progress = response
-    if not draft:
-        raise reasons.snapshot_worker_failed(node_id=backup.node_id, detail="it ended without a result")
+    draft, progress = await _follow_upload(runner, responses, repository.location)
+
     manifest = decode_draft(draft)
     backup.data_bytes = manifest.totals.bytes_raw
     backup.uploaded_bytes = manifest.totals.bytes_uploaded
     backup.reread_reason = manifest.reread_reason
     if backup.reread_reason:
         runner.add_event(
-            f"node {backup.node_id} read all records again, because the base or a page stamp was wrong: "
+            f"node {backup.node_id} read all records again, because the base snapshot or a page stamp was wrong: "
             f"{backup.reread_reason}"
         )
     runner.add_event(
@@ -84,6 +73,43 @@ async def upload_pages(
         checksum=manifest.records_checksum,
         definitions_digest=progress.definitions_digest,
     )
+
+
+async def _follow_upload(
+    runner: JobRunner, responses: AsyncIterator[SnapshotProgress], repository_location: str
+) -> tuple[bytes, SnapshotProgress]:
+    """Relay a snapshot worker's progress to the job until it finishes. Return the draft manifest and final counters.
+
+    Raises:
+        RepositoryUnreachable: one of the worker's repository requests is overdue.
+        SnapshotWorkerFailed: the stream closed without a draft.
+    """
+    node_id = runner.job.backup.node_id
+    draft = b""
+    progress = SnapshotProgress()
+    was_overdue = False
+    async with contextlib.aclosing(responses):  # type: ignore[type-var]
+        async for response in responses:
+            wait = copy.deepcopy(response.repository_wait)
+            runner.report_repository_wait(wait if response.HasField("repository_wait") else None)
+            # Require two reports in a row, because every request looks overdue right after the worker was suspended.
+            if wait.is_overdue and was_overdue:
+                detail = f"node {node_id} is {wait.operation}: {wait.problem}"
+                raise RepositoryUnreachable(repository=repository_location, detail=detail)
+            was_overdue = wait.is_overdue
+
+            draft = response.manifest_draft
+            # A stuck or waiting worker keeps reporting, so only a change in the counters is treated as progress.
+            response.ClearField("manifest_draft")
+            response.ClearField("repository_wait")
+            if response != progress:
+                runner.report_progress()
+                runner.publish_progress(_build_counters(response))
+            progress = response
+
+    if not draft:
+        raise reasons.snapshot_worker_failed(node_id=node_id, detail="it exited without a result")
+    return draft, progress
 
 
 def _build_counters(progress: SnapshotProgress) -> StepProgress | None:
@@ -106,44 +132,57 @@ async def confirm_with_replicas(
     stall_s: float,
     upload_s: float,
 ) -> tuple[QuiesceError | None, dict[int, str]]:
-    """Compare a snapshot with the other voters. Return why it must not be published, and the content ids by node."""
+    """Compare an uploaded snapshot with the other voters, and record the outcome in the job and in the cluster.
+
+    Replicas that differ from the majority stop serving reads, and diverged replicas that match again return to service.
+    `index` is the snapshot's log index, `stall_s` the step's idle timeout, and `upload_s` the duration of the upload.
+
+    Returns:
+        The error that forbids publishing the snapshot (None if it is accepted), and the content ids by node id.
+    """
     backup = runner.job.backup
+    # Skip nodes that an earlier attempt found diverged, because damaged records can have correct stored checksums.
+    other_voters = [node for node in voters if node != backup.node_id and node not in backup.diverged_nodes]
     verification = ReplicaVerification(
         nodes,
-        # A node with damaged records may have the right checksums. It must not count as a confirmation.
-        [node for node in voters if node != backup.node_id and node not in backup.diverged_nodes],
+        other_voters,
         ComputeContentIdRequest(
             epoch=backup.epoch, databases=backup.request.databases, rate_limit=backup.request.rate_limit
         ),
-        # Give up on slow nodes before the step gives up the whole snapshot.
+        # Give up on a slow node before the whole step times out.
         stall_s=stall_s / 2,
         on_progress=runner.report_progress,
     )
-    # Another replica must not delay the backup for ever. It gets twice as much time as the snapshot took.
-    others = await verification.collect_results(snapshot, max(stall_s / 2, 2 * upload_s))
+    # A slow replica must not delay the backup indefinitely, so it gets twice as long as the upload took.
+    others = await verification.collect_results(snapshot, timeout_s=max(stall_s / 2, 2 * upload_s))
     comparison = compare_replicas(snapshot, others)
+
     already_diverged = {replica.node_id for replica in others if replica.was_diverged}
-    diverged = sorted(set(comparison.diverged) - already_diverged)
+    newly_diverged = sorted(set(comparison.diverged) - already_diverged)
     cleared = sorted(already_diverged.intersection(comparison.agreeing))
-    notes = await _record_verification(nodes, index, diverged, cleared) if diverged or cleared else []
+    events = list(comparison.events)
+    if newly_diverged or cleared:
+        events += await _record_verification(nodes, index, newly_diverged, cleared)
+
     backup.diverged_nodes[:] = sorted({*backup.diverged_nodes, *comparison.diverged})
     backup.confirmed_nodes[:] = comparison.agreeing
-    for note in (*comparison.notes, *notes):
-        runner.add_event(note)
+    for event in events:
+        runner.add_event(event)
     content_ids = sorted((replica.node_id, replica.content_id) for replica in (snapshot, *others) if replica.content_id)
     return comparison.refusal, dict(content_ids)
 
 
 async def _record_verification(nodes: DaemonAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
-    """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
+    """Take the `diverged` replicas out of service, and put the `cleared` ones back. Return events for the job's log."""
     try:
         await nodes.record_verification(
             RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared)
         )
     except QuiesceError as error:
-        # A good snapshot must not be lost for this. The next backup tries again.
-        return [f"the serving state of {format_node_ids({*diverged, *cleared})} is unchanged: {error.message()}"]
+        # This failure must not discard a good snapshot. The next backup tries again.
+        node_names = format_node_ids({*diverged, *cleared})
+        return [f"could not update the serving state of {node_names}: {error.message()}"]
     return [
         *(f"node {node} stops serving reads" for node in diverged),
-        *(f"node {node} serves again: all its records equal those of the majority" for node in cleared),
+        *(f"node {node} serves again: all its records match the majority" for node in cleared),
     ]

@@ -1,8 +1,11 @@
-"""Protects the uploads of a backup from garbage collection for as long as its job lives.
+"""Protects a backup's uploads from garbage collection for the lifetime of its job.
 
-The writer lease in the repository belongs to the job, and not to a worker, an attempt or a coordinator. Each attempt
-announces the job again under the same id, and only the end of the job releases the lease. So no failure leaves the
-packs unprotected, not even for a moment. docs/formats/repository.md, "Writers", has the rules.
+Until the manifest is written, nothing references the uploaded packs. The job therefore holds a writer lease, which is
+stored as markers in the repository. It is unrelated to the lease that drains the replica.
+
+The writer lease belongs to the job, not to a worker, an attempt or a coordinator. Each attempt writes a marker with the
+same id, and the lease is released only when the job finishes, so no failure leaves the packs unprotected even briefly.
+See "Writers" in docs/formats/repository.md.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from quiesce_core.repository.maintenance.garbage import WriterLease, unlist_rece
 
 log = structlog.get_logger("jobs")
 
-# How often a renewal is tried if it is due. It is due after three hours, and the lease lasts for a day.
+# How often to check whether a renewal is due. The lease lasts for a day, and is renewed after three hours.
 _RENEWAL_POLL_S = 600.0
 
 
@@ -34,22 +37,23 @@ class JobWriter:
         self._runner = runner
         self._repository = repository
         self._lease: WriterLease | None = None
-        # The runs of policies have the same ids in all clusters, and the subject of a note must have no dot.
+        # Include the cluster id, because scheduled jobs have the same ids in every cluster. Use a hash, because job ids
+        # can contain dots, which a marker's subject must not.
         self.id = "job-" + hashlib.sha256(f"{cluster_id} {runner.job.id}".encode()).hexdigest()[:24]
 
     async def announce(self) -> None:
-        """Write a note for the current attempt. Raises RepositoryUnusable or RepositoryFull if that fails."""
+        """Write the writer marker for the current attempt. Raises RepositoryUnusable or RepositoryFull."""
         job = self._runner.job
         is_first_attempt = job.attempts == 1
 
-        def write_note(repository: Repository) -> WriterLease:
+        def write_marker(repository: Repository) -> WriterLease:
             lease = WriterLease(repository, self.id, clock_ms)
             if not is_first_attempt:
-                # If no coordinator ran for a day, the lease has expired, and a collector may have listed the packs.
+                # If no coordinator ran for a day, the lease expired, and our packs may now be listed as garbage.
                 unlist_recent_garbage(repository.objects, job.started_ms, clock_ms())
             return lease
 
-        self._lease = await self._repository.run(write_note, on_progress=self._runner.report_progress)
+        self._lease = await self._repository.run(write_marker, on_progress=self._runner.report_progress)
 
     @contextlib.contextmanager
     def keep_alive(self) -> Iterator[None]:
@@ -68,19 +72,21 @@ class JobWriter:
                 if self._lease is not None:
                     await self._repository.run_blocking(self._lease.renew_if_due)
             except QuiesceError as error:
-                log.warning("the writer note of a backup was not renewed yet", job=job_id, error=error.message())
+                log.warning(
+                    "could not renew the writer marker of a backup; will retry", job=job_id, error=error.message()
+                )
 
     async def release(self, timeout_s: float) -> None:
-        """Remove the notes of all attempts, because the job ends. A failure is only logged: they expire in a day."""
+        """Remove the markers of all attempts. A failure is only logged, because markers expire after a day."""
         if self._lease is None and self._runner.job.attempts == 1:
             return
         try:
             async with asyncio.timeout(timeout_s):
-                # If another coordinator has taken over the job, this one stops here.
+                # After a takeover this commit never returns, so a former leader cannot remove its successor's markers.
                 await self._runner.commit()
                 if self._lease is not None:
                     await self._repository.run_blocking(self._lease.release)
                 else:
                     await self._repository.run(lambda opened: markers.open_writers(opened.objects).remove_all(self.id))
         except (QuiesceError, TimeoutError) as error:
-            log.warning("the writer notes of a backup were not removed", job=self._runner.job.id, error=repr(error))
+            log.warning("could not remove the writer markers of a backup", job=self._runner.job.id, error=repr(error))

@@ -1,5 +1,5 @@
-"""Restore drills. A drill restores a snapshot into a temporary cluster of one node and checks the result.
+"""Restore drills. A drill restores a snapshot into a temporary single-node cluster and checks the result.
 
-Start with `drill.py`, which contains one drill from start to end; `drill_handler.py` admits them. A drill never
-touches the cluster that the snapshot comes from, and it always removes its files.
+Start with `drill.py`, which runs one drill from start to finish. `drill_handler.py` admits new drills. A drill never
+touches the cluster that the snapshot came from, and it always removes its temporary files.
 """

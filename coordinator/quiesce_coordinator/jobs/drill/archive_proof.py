@@ -1,7 +1,7 @@
-"""Proves that a snapshot and the archived changes after it give the next snapshot.
+"""Verifies the archive by checking that a snapshot plus the archived changes after it equals the next snapshot.
 
-The two share no input: a worker has read the next snapshot from a replica's store, and the changes come from the
-change log. A drill runs the proof in a child process, because it merges all changed records.
+The two sides are independent: the next snapshot was read from a replica's store, whereas the changes come from the
+change log. A drill runs this proof in a child process, because it merges all changed records.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from quiesce_core.snapshot.manifest import Manifest
 # A drill may begin before the archive has reached its snapshot. It waits this long for the missing changes.
 ARCHIVE_WAIT_S = 90.0
 _POLL_S = 1.0
-# An archive that ends longer before a snapshot has stopped.
+# If the archive ends more than this long before the snapshot, archiving has stopped and waiting is pointless.
 _MAX_IDLE_MS = 600_000
 
 
@@ -46,9 +46,11 @@ class ProofTask(msgspec.Struct, frozen=True):
 
 
 class ProofResult(msgspec.Struct, frozen=True):
-    """The result of `prove_snapshot`, and the encoded `ResolvedTarget` of the archive's end. Empty: progress."""
+    """A report from the child process. Only the last report sets `base_id` and `end`; the others signal progress."""
 
+    # The result of `prove_snapshot`.
     base_id: str = ""
+    # The end of the archive, as an encoded `ResolvedTarget`.
     end: bytes = b""
     repository_wait: RepositoryWait | None = None
 
@@ -57,29 +59,33 @@ PROOF = ChildProgram("proof", f"{__name__}:prove_archive", ProofResult)
 
 
 def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Callable[[], None]) -> str:
-    """Compare a snapshot with the one before it and the changes between them. Return the id of that earlier snapshot.
+    """Replay the archived changes on top of the previous snapshot, and check that the result equals `snapshot`.
 
-    The result is empty if nothing can be proved: it is the first snapshot of the archive or after a gap, or the archive
-    does not reach it.
+    Return the id of the previous snapshot. Return an empty string if there is nothing to compare, because `snapshot` is
+    the first one in the archive or after a gap, or because the archive does not reach it.
 
     Raises:
         ChangesDoNotFit: the two states differ.
-        The errors of `RecoveryPoint`.
+        QuiesceError: `RecoveryPoint` could not read the previous snapshot or the changes.
     """
     timeline = compute_window(repository).get_timeline(snapshot.timeline_id)
     position = get_snapshot_position(snapshot)
-    part = next((part for part in reversed(timeline.ranges) if part.span and part.start < position), None)
-    if part is None or (part.end < position and any(gap.after >= part.end for gap in timeline.outline.gaps)):
+    # Find the last range of the recovery window that has archived changes and starts before the snapshot.
+    previous = next((part for part in reversed(timeline.ranges) if part.span and part.start < position), None)
+    if previous is None:
         return ""
-    if part.end < position and snapshot.log_position.time_ms > part.end_ms + _MAX_IDLE_MS:
-        return ""
+    if previous.end < position:
+        has_gap = any(gap.after >= previous.end for gap in timeline.outline.gaps)
+        if has_gap or snapshot.log_position.time_ms > previous.end_ms + _MAX_IDLE_MS:
+            return ""
     archive = timeline.archive
-    base = part.snapshot
+    base = previous.snapshot
 
-    # If the cluster is idle, its archive has all changes long before it has the position. So an earlier one is tried.
-    until = min(part.end, position)
+    # The archive of an idle cluster contains all changes long before it reaches the snapshot's position. So compare
+    # what is archived now. A mismatch is final only at the snapshot's position; before that, wait for more changes.
+    until = min(previous.end, position)
     deadline_s = time.monotonic() + ARCHIVE_WAIT_S
-    with pin_base_snapshot(repository, base, "a drill reads it") as open_at:
+    with pin_base_snapshot(repository, base, "a restore drill is reading it") as open_at:
         while True:
             try:
                 _compare_with_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
@@ -88,7 +94,9 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
                     raise
             else:
                 return base.snapshot_id
-            if (later := _wait_for_later_end(archive, until, deadline_s, on_progress)) is None:
+
+            later = _wait_for_later_end(archive, until, deadline_s, on_progress)
+            if later is None:
                 return ""
             until = min(later, position)
 
@@ -96,8 +104,10 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
 def _wait_for_later_end(
     archive: Archive, position: ChangePosition, deadline_s: float, on_progress: Callable[[], None]
 ) -> ChangePosition | None:
+    """Wait until the archive grows beyond `position`, and return its new end. Return None at the deadline."""
     while time.monotonic() < deadline_s:
-        if (end := archive.read_end()) is not None and end.position > position:
+        end = archive.read_end()
+        if end is not None and end.position > position:
             return end.position
         on_progress()
         time.sleep(_POLL_S)
@@ -105,18 +115,24 @@ def _wait_for_later_end(
 
 
 def _compare_with_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
-    """Raise ChangesDoNotFit unless a point has the databases and the pages of a snapshot."""
-    own, expected = ({(entry.name, entry.id) for entry in state.databases} for state in (point.manifest, snapshot))
-    differing = sorted({name for name, _ in own ^ expected}) or point.list_differing_databases(
-        read_checked_table(point.repository, snapshot), point.list_rows
-    )
+    """Raise ChangesDoNotFit unless a recovery point contains the same databases and pages as a snapshot."""
+    replayed = {(database.name, database.id) for database in point.manifest.databases}
+    expected = {(database.name, database.id) for database in snapshot.databases}
+    differing = sorted({name for name, _ in replayed ^ expected})
+    if not differing:
+        differing = point.list_differing_databases(read_checked_table(point.repository, snapshot), point.list_rows)
     if differing:
-        detail = f"with them, database `{differing[0]}` is not as in the next snapshot, {snapshot.snapshot_id}"
+        detail = (
+            f"after replaying them, database `{differing[0]}` differs from the next snapshot, {snapshot.snapshot_id}"
+        )
         raise reasons.changes_do_not_fit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
 
 
 def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:
-    """The function of the child. Raises the errors of `prove_snapshot` and `resolve_target`."""
+    """Run the proof and find the end of the archive. This is the entry point of the child process.
+
+    Errors from `prove_snapshot` and `resolve_target` propagate to the parent.
+    """
 
     def report_progress() -> None:
         if parent.is_progress_due():

@@ -1,4 +1,4 @@
-"""The child process that checks the assertions of a drill, with limited memory. SQL never runs in a daemon."""
+"""Checks a drill's assertions in a child process with a memory limit, because SQL must never run inside a daemon."""
 
 from __future__ import annotations
 
@@ -26,18 +26,19 @@ ASSERTION_CHECK = ChildProgram(
 
 
 class AssertionTask(msgspec.Struct, frozen=True):
-    """The input of the child process. `address` is that of the temporary node."""
+    """The input of the child process. `address` is where the temporary node listens."""
 
     address: str
     assertions: Sequence[DrillAssertion]
 
 
 def _judge_rows(rows: Iterable[Row]) -> str:
+    """Return why a query result fails its assertion, or an empty string if there are rows and all values are true."""
     problem = "it returns no row"
     for row in rows:
         values = [value for name, value in row.items() if name not in ("@rid", "@version", "@class")]
         if not values or not all(isinstance(value, bool) for value in values):
-            return "it returns other values than true and false. An example is `SELECT count(*) > 0 FROM V`"
+            return "it must return only true or false, as in `SELECT count(*) > 0 FROM V`"
         if not all(values):
             return "it is false"
         problem = ""
@@ -45,19 +46,19 @@ def _judge_rows(rows: Iterable[Row]) -> str:
 
 
 def check_assertion(client: Client, assertion: DrillAssertion) -> str:
-    """Return why an assertion fails, or an empty string. The text has no values of records."""
+    """Return why an assertion fails, or an empty string if it passes. The result never contains record values."""
     try:
         with contextlib.closing(client.database(assertion.database).query(assertion.query)) as rows:  # type: ignore[type-var]
             return _judge_rows(rows)
     except MemoryError:
         return f"it needs more than {format_size(ASSERTION_MEMORY_BYTES)} of memory"
     except QuiesceError as error:
-        # Users without the right `read` see the result, and the message of an error can quote records.
-        return f"it fails with {error.name}. To see the whole error, run it in a console on the snapshot"
+        # Omit the message, because it can contain record values and users without the `read` right see the result.
+        return f"it fails with {error.name}. To see the full error, run the query in a console on the snapshot"
 
 
 def check_assertions(task: AssertionTask, parent: Parent[str]) -> None:
-    """The function of the child. It reports the result of `check_assertion` for each assertion."""
+    """Report the result of `check_assertion` for each assertion. This is the entry point of the child process."""
     with Client([task.address], timeout=ASSERTION_S, **get_daemon_credentials()) as client:
         for assertion in task.assertions:
             parent.report(check_assertion(client, assertion))

@@ -1,6 +1,6 @@
-"""The assertions of a user: queries that must be true in the restored data of a drill.
+"""Assertions are user-defined queries that must return true on the data that a drill restored.
 
-Policies contain them, so this module imports little. `assertion_process.py` runs them.
+`assertion_process.py` runs them. This module has few imports, because the code for policies needs it too.
 """
 
 from __future__ import annotations
@@ -24,17 +24,19 @@ class DrillAssertion:
 
 
 def assertions_from_messages(messages: Sequence[Assertion]) -> tuple[DrillAssertion, ...]:
-    """Return the assertions of a request. Their SQL is not parsed here.
+    """Validate and convert the assertions in a request. Their SQL is not parsed here.
 
     Raises:
         InvalidRequest, InvalidDatabaseName: there are too many, or one is incomplete.
     """
     if len(messages) > ASSERTIONS:
-        raise InvalidRequest(detail=f"{len(messages)} assertions are more than {ASSERTIONS}")
+        raise InvalidRequest(detail=f"it contains {len(messages)} assertions, but the limit is {ASSERTIONS}")
     for message in messages:
         check_database_name(message.database)
         if message.database == SYSTEM:
-            raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and is in no snapshot")
+            raise InvalidRequest(
+                detail=f"assertions cannot use database `{SYSTEM}`, because snapshots do not include it"
+            )
         if not message.query.strip():
             raise InvalidRequest(detail=f"the assertion on database `{message.database}` has no query")
     return tuple(DrillAssertion(message.database, message.query) for message in messages)

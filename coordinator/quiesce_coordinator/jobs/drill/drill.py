@@ -1,10 +1,10 @@
 """One restore drill: restores a snapshot into a temporary cluster, checks the result, and records it.
 
-`RunningDrill.run` performs the steps in order. It always ends, and it always removes the temporary cluster. A snapshot
-is verified only if every step has succeeded, including the record of the result beside the snapshot.
+`RunningDrill.run` performs the steps in order. It always terminates, and it always removes the temporary cluster. A
+snapshot counts as verified only if every step succeeded, including storing the result in the repository.
 
-With continuous backup, two steps follow that test the archive. If they fail, the drill fails, but the snapshot stays
-verified: it restores by itself.
+With continuous backup, two more steps test the archive. If they fail, the drill fails, but the snapshot stays verified,
+because it can be restored without the archive.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ class DrillStep(StrEnum):
     RESTORE = "restore"
     # Wait until the node serves, and count its records.
     COUNT = "count"
-    # Check the assertions of the user, if there are any.
+    # Check the user's assertions, if there are any.
     ASSERT = "assert"
     STOP = "stop"
     # Check the node's data directory.
     CHECK = "check"
-    # Write the result beside the snapshot.
+    # Store the result in the repository, next to the snapshot.
     RECORD = "record"
-    # Only with continuous backup: compare the snapshot with the one before it and the changes between them.
+    # Only with continuous backup: check that the previous snapshot plus the archived changes equals this snapshot.
     PROVE = "prove"
     # Only with continuous backup: restore the end of the archive into a new node, unless it is this snapshot.
     REPLAY = "replay"
@@ -67,12 +67,12 @@ class DrillStep(StrEnum):
 
 
 ARCHIVE_STEPS = (DrillStep.PROVE, DrillStep.REPLAY)
-# These steps are short, and follow a result that is decided. An interruption comes too late for them.
+# These steps are short, and run after the outcome is decided, so there is no point in cancelling them.
 _UNINTERRUPTIBLE_STEPS = (DrillStep.RECORD, DrillStep.CLEAN)
 
 
 class DrillTimeouts(msgspec.Struct, frozen=True):
-    """Time limit of each step in milliseconds. Steps without one may take any time while they make progress."""
+    """The timeout of each step in milliseconds. Steps that are not listed can run as long as they make progress."""
 
     choose_ms: int = 30_000
     start_ms: int = 60_000
@@ -86,12 +86,12 @@ class DrillTimeouts(msgspec.Struct, frozen=True):
     clean_ms: int = 60_000
 
     def get_step_timeout_ms(self, step: DrillStep) -> int:
-        """Return the time limit of a step."""
+        """Return the timeout of a step, which defaults to `stall_ms`."""
         return int(getattr(self, f"{step}_ms", self.stall_ms))
 
 
 class SnapshotRejected(Exception):
-    """The snapshot is damaged, or the restored data differ from it. `error` is the reason for users."""
+    """The snapshot is damaged, or the restored data differs from it. `error` is reported to the user."""
 
     def __init__(self, error: QuiesceError) -> None:
         super().__init__(str(error))
@@ -110,7 +110,7 @@ def build_step_error(job: Job, detail: str) -> QuiesceError:
 
 
 class RunningDrill:
-    """One attempt of a drill."""
+    """A single attempt of a restore drill."""
 
     def __init__(
         self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster
@@ -128,16 +128,16 @@ class RunningDrill:
         """Perform all steps, and return the result. The temporary cluster is removed even if this call is cancelled.
 
         Raises:
-            QuiesceError: a step has failed. The machine may be at fault, not the snapshot.
+            QuiesceError: a step failed for a reason that does not prove the snapshot bad, such as a local problem.
         """
         try:
             has_archive = await self._restore_and_check()
-            # A verification counts only if it is recorded beside the snapshot.
-            await self._store_result_in_repository(None)
+            # The snapshot counts as verified only once the result is stored in the repository.
+            await self._store_result_in_repository(error=None)
             if has_archive:
                 await self._test_archive()
         except SnapshotRejected as rejected:
-            with warn_on_error("the failure of a drill is not recorded in the repository", QuiesceError):
+            with warn_on_error("could not record a failed restore drill in the repository", QuiesceError):
                 await self._store_result_in_repository(rejected.error)
             return build_failure(rejected.error)
         except JobCancelled as reason:
@@ -147,17 +147,20 @@ class RunningDrill:
         return Job(state=JOB_STATE_SUCCEEDED)
 
     async def _restore_and_check(self) -> bool:
-        """Perform the steps that test the snapshot. Return whether its repository has an archive of its cluster.
+        """Restore the snapshot into a temporary node, and check its record counts, assertions and content id.
+
+        Return whether the repository also contains an archive for the snapshot, which the caller then tests.
 
         Raises:
-            SnapshotRejected: the snapshot is at fault.
-            JobCancelled: the drill ends without a verdict on the snapshot.
+            SnapshotRejected: the snapshot is damaged, or the restored data differs from it.
+            JobCancelled: the drill was cancelled before it reached a verdict.
             QuiesceError: a step failed for another reason.
         """
         cluster = self._cluster
-        manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._choose())
+        manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._find_snapshot())
         self._report.content_id = manifest.content_id
         self._report.bytes_raw = manifest.totals.bytes_raw
+
         protection = self._repository.expected_protection.to_message()
         address = self._repository.address_with_profile
         await self._run_step(DrillStep.START, cluster.start(manifest))
@@ -172,28 +175,31 @@ class RunningDrill:
             raise SnapshotRejected(error) from error
         self._report.records = restored.records
         self._report.index_entries = restored.index_entries
+
         expected_counts = {database.name: database.records for database in manifest.databases}
-        self._reject_on_difference(
-            find_count_mismatch(expected_counts, await self._run_step(DrillStep.COUNT, cluster.count()))
-        )
+        actual_counts = await self._run_step(DrillStep.COUNT, cluster.count())
+        self._reject_on_difference(find_count_mismatch(expected_counts, actual_counts))
         assertion_error = await self._check_assertions()
+
         await self._run_step(DrillStep.STOP, cluster.stop())
         check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
         self._report.links = check_result.links
         self._report.dangling_links = check_result.dangling_links
         self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
         if assertion_error is not None:
-            # The snapshot is a true copy of wrong data. So this drill does not verify it, and does not reject it.
+            # The snapshot is an exact copy of bad data, so the drill neither verifies nor rejects it.
             raise assertion_error
         return has_archive
 
-    async def _choose(self) -> tuple[Manifest, bool]:
+    async def _find_snapshot(self) -> tuple[Manifest, bool]:
+        """Return the snapshot's manifest, and whether there is an archive to test with it."""
         with self._runner.outlast_outages(self._repository.location):
             manifest = await self._repository.find_manifest(self._job.snapshot_id)
-            return manifest, manifest.complete and await self._repository.has_archive(manifest.timeline_id)
+            has_archive = manifest.complete and await self._repository.has_archive(manifest.timeline_id)
+            return manifest, has_archive
 
     async def _test_archive(self) -> None:
-        """Perform the ARCHIVE_STEPS."""
+        """Verify the archived changes that lead up to the snapshot, and then restore the end of the archive."""
         task = ProofTask(
             self._repository.address_with_profile,
             self._repository.expected_protection,
@@ -205,14 +211,17 @@ class RunningDrill:
         self._report.restored_end.MergeFromString(result.end)
 
     async def _restore_end(self, source: ProofTask, end: ResolvedTarget) -> None:
-        """Restore the end of the archive in place of the snapshot. The node compares it with the checksums there."""
+        """Test point-in-time recovery by restoring the end of the archive into a fresh temporary node.
+
+        The node verifies the restored data against the archived checksums, and this method checks the record counts.
+        """
         with self._runner.outlast_outages(self._repository.location):
             base = await self._repository.find_manifest(end.snapshot_id)
-        if (
-            base.snapshot_id == source.snapshot_id
-            and end.position == ChangePosition(base.log_position.index).to_message()
-        ):
+        base_position = ChangePosition(base.log_position.index).to_message()
+        if base.snapshot_id == source.snapshot_id and end.position == base_position:
+            # The archive ends exactly at the snapshot that this drill already restored.
             return
+
         await self._cluster.clean()
         await self._cluster.start(base)
         restored = await self._cluster.restore(
@@ -220,28 +229,37 @@ class RunningDrill:
             source.protection.to_message(),
             base.snapshot_id,
             self._report_restore_progress,
-            end.position,
+            until=end.position,
         )
+
         expected = decode_manifest(restored.point_manifest) if restored.point_manifest else base
         expected_counts = {database.name: database.records for database in expected.databases}
         if difference := find_count_mismatch(expected_counts, await self._cluster.count()):
             raise build_step_error(self._job, f"at the end of the archive, {difference}")
 
     async def _check_assertions(self) -> QuiesceError | None:
-        """Return the error if an assertion fails. The drill continues, because the snapshot may be damaged, too."""
+        """Run the user's assertions, and return an error that describes the first failure, or None.
+
+        The error is returned instead of raised, because the drill must still check whether the snapshot is damaged.
+        """
         if not self._assertions:
             return None
         problems = await self._run_step(
             DrillStep.ASSERT, self._cluster.check_assertions(self._assertions, self._report_progress)
         )
         failures = [
-            # Not the query: it may quote records, and logs, alerts and users without `read` get this text.
+            # Omit the query, because it can contain record values. This message goes to logs, to alerts, and to users
+            # without the `read` right.
             f"assertion {number} on database `{assertion.database}`: {problem}"
             for number, (assertion, problem) in enumerate(zip(self._assertions, problems, strict=True), 1)
             if problem
         ]
-        more = f". {len(failures)} of {len(problems)} assertions have failed" if len(failures) > 1 else ""
-        return build_step_error(self._job, failures[0] + more) if failures else None
+        if not failures:
+            return None
+        detail = failures[0]
+        if len(failures) > 1:
+            detail += f". {len(failures)} of {len(problems)} assertions failed"
+        return build_step_error(self._job, detail)
 
     def _reject_on_difference(self, difference: str) -> None:
         if difference:
@@ -257,7 +275,7 @@ class RunningDrill:
             await self._run_step(DrillStep.CLEAN, self._cluster.clean())
         except QuiesceError as error:
             # Leftover files are removed before the next drill, and when a coordinator starts.
-            log.warning("files of a restore drill were not removed", id=self._job.id, error=error.message())
+            log.warning("could not remove the files of a restore drill", id=self._job.id, error=error.message())
         except asyncio.CancelledError:
             await self._cluster.clean()
             raise
@@ -293,33 +311,33 @@ class RunningDrill:
 
 
 def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:
-    """Return the first database whose number of records differs from the snapshot, as text; empty if there is none."""
+    """Describe the first database whose record count differs from the snapshot, or return an empty string."""
     if missing := sorted(expected.keys() - actual.keys()):
-        return f"database {missing[0]} is not there"
+        return f"database {missing[0]} is missing"
     if unexpected := sorted(actual.keys() - expected.keys()):
-        return f"there is a database {unexpected[0]}, which the snapshot does not have"
+        return f"database {unexpected[0]} exists, but is not in the snapshot"
     for name, records in expected.items():
         if actual[name] != records:
-            return f"database {name} has {actual[name]:,} records, and {records:,} in the snapshot"
+            return f"database {name} has {actual[name]:,} records, but the snapshot has {records:,}"
     return ""
 
 
 def find_check_mismatch(content_id: str, expected_counts: Mapping[str, int], check_result: DrillCheckResult) -> str:
-    """Return the first difference between the restored data and the snapshot, as text; empty if there is none.
+    """Describe the first difference between the restored data and the snapshot, or return an empty string.
 
-    Links to missing records are no failure: OrientDB permits them, so the original cluster had them. Equal content ids
-    prove that every record is unchanged. A link that the restore had broken would change its record.
+    Dangling links are not a failure, because OrientDB permits them. If the content ids match, every record is
+    unchanged, so the original cluster had the same dangling links.
     """
     if check_result.finding_count:
         more = f", and {check_result.finding_count - 1} more" if check_result.finding_count > 1 else ""
         return f"{check_result.first_finding}{more}"
     if check_result.content_id != content_id:
-        return f"the content id is {check_result.content_id}, and {content_id} in the snapshot"
+        return f"the content id is {check_result.content_id}, but the snapshot has {content_id}"
     return find_count_mismatch(expected_counts, check_result.records)
 
 
 def build_drill_record(job: Job, error: QuiesceError | None, started_ms: int) -> DrillRecord:
-    """Return the record that is stored beside the snapshot."""
+    """Build the drill result to store next to the snapshot. Without an `error`, it marks the snapshot verified."""
     drill = job.drill
     return DrillRecord(
         drill_id=job.id,

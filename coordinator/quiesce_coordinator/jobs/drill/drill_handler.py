@@ -1,4 +1,4 @@
-"""The jobs of restore drills. One drill runs at a time."""
+"""Connects restore drills to the job manager. Only one drill runs at a time."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("drill")
 
-# A drill that ends each coordinator that runs it must not be repeated for ever.
+# A drill that crashes every coordinator that runs it must not be retried forever.
 MAX_ATTEMPTS = 5
 
 
 def build_drill_job(request: RunDrillRequest) -> Job:
-    """Return the job for a request."""
+    """Build a new drill job to pass to `JobManager.start`."""
     return Job(
         kind=JOB_KIND_DRILL,
         step=DrillStep.CHOOSE,
@@ -43,7 +43,7 @@ def build_drill_job(request: RunDrillRequest) -> Job:
 
 
 async def remove_drill_leftovers(scratch: ScratchDirectory) -> None:
-    """Remove the files that a drill of a crashed coordinator has left."""
+    """Remove the drill files that a crashed coordinator left behind."""
     try:
         await asyncio.to_thread(scratch.remove_leftovers)
     except QuiesceError as error:
@@ -68,10 +68,11 @@ class DrillHandler(JobHandler):
         self._timeouts = timeouts
 
     async def prepare(self, job: Job) -> None:
-        """Resolve `latest`. It means the lineage of this cluster, if the repository has a snapshot of it.
+        """Assign the job id, and resolve `latest`, preferring snapshots from this cluster's lineage.
 
         Raises:
-            UnknownSnapshot, SeveralClusters: it does not name one snapshot. That must not count as a failed drill.
+            UnknownSnapshot, SeveralClusters: `latest` matches no snapshot, or is ambiguous. Raising this before the
+                job exists keeps it from counting as a failed drill.
         """
         repository = self._repositories.get(job.repository)
         job.id = job.id or f"drill-{generate_id()}"
@@ -81,15 +82,15 @@ class DrillHandler(JobHandler):
             job.snapshot_id = (await repository.find_manifest(LATEST, lineage=lineage)).snapshot_id
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
-        """Raise DrillRunning if another drill runs."""
+        """Raise DrillRunning if another drill is running."""
         for other in filter(is_running, jobs):
             raise reasons.drill_running(drill_id=other.id, snapshot_id=other.snapshot_id)
 
     async def run(self, runner: JobRunner) -> Job:
-        """Test the snapshot from the first step on."""
+        """Run the drill from its first step, discarding the report of any interrupted attempt."""
         job = runner.job
         if job.attempts > MAX_ATTEMPTS:
-            raise build_step_error(job, f"its coordinator has ended {MAX_ATTEMPTS} times")
+            raise build_step_error(job, f"the coordinator running it stopped {MAX_ATTEMPTS} times")
         job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
         repository = self._repositories.get(job.repository, Lane.JOBS)
         return await RunningDrill(runner, self._timeouts, repository, self._make_cluster()).run()

@@ -1,6 +1,6 @@
 """A temporary cluster for one drill: one real node in a child process.
 
-Its files are in a directory that only one coordinator uses, and that is empty between drills.
+Its files are kept in a scratch directory that belongs to one coordinator, and that is empty between drills.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_core.snapshot.manifest import Manifest
 
 Result = TypeVar("Result")
-# Free space that a drill leaves for other processes, and the size of an empty node.
+# The free space that a drill leaves for other processes.
 RESERVE_BYTES = 64 << 20
 _EMPTY_NODE_BYTES = 64 << 20
 # A store needs about twice the size of the records, because of its indexes.
@@ -44,19 +44,19 @@ _NODE_ID = 1
 _POLL_S = 0.1
 _MAX_PORT_ATTEMPTS = 3
 _EXIT_GRACE_S = 1.0
-# The deadline of a step comes before that for a silent child, because its error names the step.
+# A child's idle timeout is longer than the step's timeout, because the step's error is more informative.
 _SILENCE_FACTOR = 2
 
 
 @dataclass(frozen=True, slots=True)
 class DrillCheckResult:
-    """The result of the check of the node's data directory. `records` are by database."""
+    """The result of checking the node's data directory. `records` maps database names to record counts."""
 
     content_id: str
     records: Mapping[str, int]
     links: int
     dangling_links: int
-    # The first finding, and the number of all findings.
+    # The first problem that the check found, and the total number of problems.
     first_finding: str = ""
     finding_count: int = 0
 
@@ -64,6 +64,7 @@ class DrillCheckResult:
 class DrillCheckReport(msgspec.Struct, frozen=True):
     """The progress of the check. The last report has the result."""
 
+    """A progress report from the check. Only the last report contains the result."""
     done: int
     total: int
     result: DrillCheckResult | None = None
@@ -82,7 +83,7 @@ class TemporaryCluster:
     def __init__(self, scratch: ScratchDirectory, *, idle_s: float) -> None:
         self._scratch = scratch
         self._idle_s = idle_s
-        # The directory and all children, which `clean` removes.
+        # Owns the directory and all child processes until `clean` is called.
         self._resources = contextlib.AsyncExitStack()
         # `start` sets these.
         self._directory: Path
@@ -91,7 +92,7 @@ class TemporaryCluster:
         self._node_end: asyncio.Task[None]
 
     async def start(self, manifest: Manifest) -> None:
-        """Start a node that waits for a snapshot, on another port if the first is taken.
+        """Start an empty node that waits for a restore. If its port is already in use, retry with another port.
 
         Raises:
             NoSpaceForDrill: there is not enough free space for the snapshot.
@@ -118,7 +119,7 @@ class TemporaryCluster:
         on_progress: Callable[[RestoreProgress], None],
         until: ChangePosition | None = None,
     ) -> RestoreProgress:
-        """Load the snapshot, with the archived changes up to `until`, and return the last progress of the node.
+        """Restore a snapshot into the node, with the archived changes up to `until`. Return the final progress report.
 
         Raises:
             DamagedObject: an object of the snapshot is damaged.
@@ -148,8 +149,8 @@ class TemporaryCluster:
                 try:
                     return await load_snapshot()
                 except Unavailable as error:
-                    # gRPC may return the error of an attempt from before the node listened. The step has its own
-                    # deadline.
+                    # gRPC can report a stale connection error from before the node was listening, so retry calls that
+                    # were never sent. The step's timeout bounds this loop.
                     if not error.never_sent:
                         raise
                 await asyncio.sleep(_POLL_S)
@@ -157,7 +158,7 @@ class TemporaryCluster:
         return await self._run_while_node_alive(load_once_connected())
 
     async def count(self) -> dict[str, int]:
-        """Wait until the node serves, and return the number of records of each database except `system`."""
+        """Wait until the node is serving, and return the record count of each database except `system`."""
 
         async def fetch_record_counts() -> dict[str, int]:
             # The node first restarts with the loaded data and elects itself. The step has its own deadline.
@@ -174,7 +175,7 @@ class TemporaryCluster:
     async def check_assertions(
         self, assertions: Sequence[DrillAssertion], on_progress: Callable[[], None]
     ) -> list[str]:
-        """Run assertions on the node, in a child process. Return for each why it has failed, or an empty string."""
+        """Run the assertions in a child process. For each, return why it failed, or an empty string if it passed."""
         child = await self._start_child(ASSERTION_CHECK, AssertionTask(self._address, assertions), ASSERTION_S)
         problems: list[str] = []
         try:
@@ -182,11 +183,12 @@ class TemporaryCluster:
                 problems.append(problem)
                 on_progress()
         except ChildFailed as failure:
+            # The child died, so all remaining assertions fail with its error.
             problems += [str(failure)] * (len(assertions) - len(problems))
         return problems
 
     async def prove_archive(self, task: ProofTask, on_progress: Callable[[RepositoryWait | None], None]) -> ProofResult:
-        """Prove the archive in a child process. Raises the errors of `prove_snapshot` and `resolve_target`."""
+        """Run the archive proof in a child process. Errors from `prove_snapshot` and `resolve_target` propagate."""
         async for result in await self._start_child(PROOF, task, self._idle_s):
             on_progress(result.repository_wait)
         return result
@@ -197,18 +199,18 @@ class TemporaryCluster:
         await self._node_end
 
     async def check(self, on_progress: Callable[[int, int], None]) -> DrillCheckResult:
-        """Check the data directory of the stopped node. `on_progress` gets the units that are done, and their total."""
+        """Check the data directory of the stopped node, calling `on_progress(done, total)` along the way."""
         async for report in await self._start_child(DRILL_CHECK, self._directory / "node", self._idle_s):
             on_progress(report.done, report.total)
-        assert report.result is not None  # noqa: S101 — the function has returned
+        assert report.result is not None  # noqa: S101 - the child exited normally, so it sent its result
         return report.result
 
     async def clean(self) -> None:
-        """Kill all processes and remove the directory. May be called at any time. `start` may follow."""
+        """Kill all processes and remove the directory. This is safe at any time, and `start` can be called again."""
         await self._resources.aclose()
 
     async def _create_directory(self) -> int:
-        """Create the directory of this drill, and return its free bytes."""
+        """Create the directory for this drill, and return the free space there in bytes."""
         creation = asyncio.create_task(asyncio.to_thread(self._scratch.create))
 
         async def remove_directory() -> None:
@@ -216,7 +218,7 @@ class TemporaryCluster:
             if creation.exception() is None:
                 await asyncio.to_thread(self._scratch.remove, creation.result())
 
-        # A cancellation does not stop the thread, and `clean` must not miss its directory.
+        # Register the cleanup before waiting, because the thread creates the directory even if this call is cancelled.
         self._resources.push_async_callback(lambda: asyncio.shield(remove_directory()))
         self._directory = await asyncio.shield(creation)
         try:
@@ -225,17 +227,18 @@ class TemporaryCluster:
             raise reasons.build_disk_error("statvfs", self._directory, error) from error
 
     async def _start_child(self, program: ChildProgram[Result], task: object, step_s: float | None) -> Child[Result]:
-        child = run_child(program, task, silence_s=step_s and step_s * _SILENCE_FACTOR, directory=self._directory)
+        silence_s = None if step_s is None else step_s * _SILENCE_FACTOR
+        child = run_child(program, task, silence_s=silence_s, directory=self._directory)
         return await self._resources.enter_async_context(child)
 
     async def _start_node(self) -> None:
-        """Start a node, and wait until it awaits a snapshot. Raises AddressInUse if another process was faster."""
+        """Start a node, and wait until it is ready for a restore. Raises AddressInUse if its port was just taken."""
         self._address = f"127.0.0.1:{find_free_port()}"
         options = [
             *("--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
             *("--data", str(self._directory / "node"), "--disk-reserve", str(RESERVE_BYTES), "--disk-ballast", "0"),
         ]
-        self._node = await self._start_child(DRILL_NODE, options, None)
+        self._node = await self._start_child(DRILL_NODE, options, step_s=None)
         self._node_end = asyncio.create_task(self._node.wait())
         self._resources.push_async_callback(_cancel_and_wait, self._node_end)
         await self._run_while_node_alive(self._wait_until_awaiting_restore())
@@ -249,16 +252,16 @@ class TemporaryCluster:
                 await asyncio.sleep(_POLL_S)
 
     async def _run_while_node_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """Return the result of `work`. If the node ends first, raise its error or ChildFailed."""
+        """Return the result of `work`. If the node exits first, raise the node's error or ChildFailed."""
         node_end = self._node_end
         work_task = asyncio.create_task(work)
         try:
             await asyncio.wait([node_end, work_task], return_when=asyncio.FIRST_COMPLETED)
             if work_task.done() and isinstance(work_task.exception(), Unavailable):
-                # The connection closes shortly before the exit of the process is reported.
+                # If the node crashed, its exit is reported shortly after the connection closes.
                 await asyncio.wait([node_end], timeout=_EXIT_GRACE_S)
             if node_end.done() and (not work_task.done() or work_task.exception() is not None):
-                raise node_end.exception() or ChildFailed("its node was stopped")
+                raise node_end.exception() or ChildFailed("the temporary node was stopped")
             return work_task.result()
         finally:
             await _cancel_and_wait(work_task)

@@ -1,7 +1,8 @@
-"""Recoveries as jobs of the coordinator: a database of a snapshot, or a part of one, goes into the running cluster.
+"""Recovery jobs, which bring a database or part of a database from a backup into the running cluster.
 
-Start with `recovery_handler.py`, which admits the jobs, and decides what follows each attempt. `process.py` runs each
-attempt in a child process, whose program is `child.py`. The engines are in `quiesce_core.recovery`.
+Start with `recovery_handler.py`, which admits the jobs and decides whether to retry them. `process.py` runs each
+attempt in a child process, whose entry point is in `child.py`. The recovery engines, which read and write the records,
+are in `quiesce_core.recovery`.
 
-The daemon itself never reads a record of a snapshot, and runs no SQL.
+During a recovery, the daemon itself never reads snapshot records or runs SQL.
 """

@@ -1,6 +1,7 @@
 """The child process of a recovery. It runs one attempt, or one dry run.
 
-Its last `JobProgress` has the report or the error. The coordinator stops it with SIGKILL.
+The process sends `JobProgress` messages to the coordinator, and the last message contains the report or the error. To
+cancel the process, the coordinator sends SIGKILL.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
 
 _POLL_S = 0.05
-# The cluster may elect a new leader meanwhile. That must not end the attempt.
+# Long enough that a leader election does not fail the attempt.
 _CALL_TIMEOUT_S = 30.0
 
 
 class _SupervisedAttempt(RecoveryAttempt):
-    """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
+    """An attempt that reports to the coordinator, and reads the stored job to check that it was not superseded."""
 
     def __init__(self, job: Job, task: RecoveryTask, client: DaemonClient, parent: Parent[JobProgress]) -> None:
         super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
@@ -60,7 +61,7 @@ class _SupervisedAttempt(RecoveryAttempt):
             self._parent.report(JobProgress(job=Job(recovery=Recovery(progress=self._reported))))
 
     def report_repository_wait(self, wait: RepositoryWait) -> None:
-        """Repeat the last progress, with the reason why there is no newer one. Any thread."""
+        """Resend the last progress, along with the repository request that delays it. Safe to call from any thread."""
         job = Job(recovery=Recovery(progress=self._reported), progress=StepProgress(repository_wait=wait))
         self._parent.report(JobProgress(job=job))
 
@@ -71,8 +72,9 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._parent.report(
             JobProgress(job=Job(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
         )
-        # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
-        while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
+        # Only the coordinator writes the job, so wait until it has stored the values. The wait is bounded by the
+        # coordinator's stall timeout, and a takeover aborts it.
+        while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 - polls the cluster
             await asyncio.sleep(_POLL_S)
         await super().save_start(version_floor, start_index)
 
@@ -81,8 +83,9 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._parent.report(JobProgress(job=Job(recovery=Recovery(writing=True))))
 
     async def _read_own_job(self) -> Recovery:
+        """Read the stored job. Raises JobTakenOver or RecoveryCancelled if this attempt must stop."""
         if self._document is None:
-            raise AssertionError("a dry run must change nothing")
+            raise AssertionError("a dry run must not change anything")
         rid = RID(*self._document)
         record = (await self._client.database(SYSTEM).get([rid])).get(rid)
         job = None if record is None else decode_job(record.document())
@@ -94,6 +97,7 @@ class _SupervisedAttempt(RecoveryAttempt):
 
 
 def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
+    """Open the recovery point to read from, which is either in an uploaded snapshot file or in a repository."""
     if source.file:
         point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
         if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):
@@ -113,7 +117,10 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
 
 
 def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttempt) -> None:
-    """Raise DamagedObject for a body that no node has accepted. Anybody can write a file with correct checksums."""
+    """Raise DamagedObject if the database `name` contains a document that a node would have rejected.
+
+    An uploaded file is untrusted input, because anyone can craft a file with valid checksums.
+    """
     database = point.open_database(name)
     for record in chain.from_iterable(database.read_pages(database.list_pages())):
         attempt.report_progress("open")
@@ -126,13 +133,14 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
 
 
 async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
+    """Open the recovery point, and run the engine for an undo, a partial recovery or a whole database."""
     request = job.recovery.request
     async with DaemonClient(task.cluster, name="recovery", timeout=_CALL_TIMEOUT_S) as client:
         attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
         with report_bucket_waits(task.source.repository, attempt.report_repository_wait):
             point = await asyncio.to_thread(_open_point, task.source, request, attempt)
-            # The coordinator does not know the snapshot in a file.
+            # For an uploaded file, the coordinator could not resolve the snapshot id, because it never opens the file.
             request.snapshot_id = point.manifest.snapshot_id
             if request.HasField("undo"):
                 return await undo_statement(client, point, request, attempt)
@@ -141,15 +149,16 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress])
 
 
 async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
-    """The function of the child."""
+    """Run the recovery and report its result. This is the entry point of the child process."""
     job = Job.FromString(task.job)
     try:
-        result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=await _run_engine(task, job, parent)))
+        report = await _run_engine(task, job, parent)
+        result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
     except MemoryError:
         error = reasons.recovery_too_large(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
         result = build_failure(error)
     except QuiesceError as error:
-        # Any error of a condition may quote the condition, or a value that it has met.
+        # With a WHERE condition, any error may quote the condition or a record value that it was evaluated on.
         result = build_failure(error, shows_records=bool(job.recovery.request.selection.where))
     result.recovery.request.snapshot_id = job.recovery.request.snapshot_id
     parent.report(JobProgress(job=result))

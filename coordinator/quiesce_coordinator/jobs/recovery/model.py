@@ -1,4 +1,4 @@
-"""What the coordinator tells the child process of a recovery, and what it hides from callers."""
+"""The input of a recovery's child process, and the redaction of record values in recovery jobs."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import msgspec
 from quiesce.v1.jobs_pb2 import Job
 from quiesce_core.repository.storage.protection import Protection
 
-# The fields of an error about records, or of one that wraps it, that have no values.
+# Error fields that contain only names and ids, never record values, and so need no redaction.
 _NAME_FIELDS = frozenset(("class_name", "database", "index", "job_id", "other", "property", "rid", "where"))
-HIDDEN_TEXT = "(hidden: this needs the right `read`)"
+HIDDEN_TEXT = "(hidden: requires the `read` right)"
 
 
 class RecoverySource(msgspec.Struct, frozen=True):
-    """Where the snapshot is: in a repository with this protection, or in a file with this passphrase."""
+    """Where to read the snapshot: either `repository` and `protection` are set, or `file` and its `passphrase`."""
 
     repository: str = ""
     protection: Protection = Protection()
     file: str = ""
-    # The name of the file on the caller's machine, for errors.
+    # The file name on the caller's machine, for use in error messages.
     file_name: str = ""
     passphrase: str = ""
 
@@ -30,13 +30,14 @@ class RecoveryTask(msgspec.Struct, frozen=True):
     source: RecoverySource
     # The encoded `Job`, with the request and the number of this attempt.
     job: bytes
-    # The record id of the job's document. None: a dry run.
+    # The record id of the stored job, or None for a dry run.
     document: tuple[int, int] | None
 
 
 def hide_record_values(job: Job) -> None:
-    """Remove everything that only callers with the right `read` may see."""
+    """Redact, in place, the parts of a job that only callers with the `read` right may see."""
     if job.recovery.request.selection.where:
         job.recovery.request.selection.where = HIDDEN_TEXT
     if job.error.shows_records:
-        job.error.fields.update(dict.fromkeys(job.error.fields.keys() - _NAME_FIELDS, HIDDEN_TEXT))
+        for name in job.error.fields.keys() - _NAME_FIELDS:
+            job.error.fields[name] = HIDDEN_TEXT

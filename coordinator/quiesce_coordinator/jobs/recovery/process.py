@@ -1,4 +1,4 @@
-"""Runs one attempt of a recovery, or one dry run, in a child process that is bounded in memory and time."""
+"""Runs each recovery attempt or dry run in a child process, with limits on its memory and running time."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ _MAX_UPLOADS = 6
 
 
 class RecoveryProcesses:
-    """Finds the snapshots of recoveries, and starts their processes.
+    """Resolves the snapshot for a recovery, and runs its child process.
 
     Args:
-        cluster: the addresses of the nodes.
-        repositories: the repositories.
-        lineage_checker: knows which snapshots are no earlier states of the cluster.
-        statements: finds the statement of an undo.
-        directory: gets a directory for each process, and the uploaded files.
-        max_bytes: the maximum size of all uploaded files.
-        stall_s: the maximum time without progress.
+        cluster: the node addresses.
+        repositories: opens the configured repositories.
+        lineage_checker: identifies snapshots that were abandoned by a rollback of the cluster.
+        statements: searches the archive for recovery targets, and for the statements to undo.
+        directory: holds the uploaded files, and a scratch directory for each process.
+        max_bytes: the maximum total size of the uploaded files.
+        stall_s: how long a process may run without progress.
     """
 
     def __init__(
@@ -63,6 +63,11 @@ class RecoveryProcesses:
         max_bytes: int,
         stall_s: float,
     ) -> None:
+        """Store the dependencies of recovery child processes, and set up their scratch and upload directories.
+
+        `cluster` lists the node addresses, `max_bytes` limits the total size of uploaded snapshot files, and `stall_s`
+        is how long a process may run without progress.
+        """
         self._cluster = list(cluster)
         self._repositories = repositories
         self._lineage_checker = lineage_checker
@@ -74,71 +79,87 @@ class RecoveryProcesses:
         self.stall_s = stall_s
 
     async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage, user: str) -> None:
-        """Put the id of its snapshot into a request. `latest` means this cluster, if the repository has its snapshots.
+        """Resolve the request's snapshot in place, so that all attempts recover the same state.
 
-        A request with a target or an undo also gets `point`, so that all attempts recover the same state.
+        This sets `snapshot_id`, and also `point` for a recovery target or an undo. `latest` prefers the snapshots of
+        this cluster's lineage.
 
         Raises:
-            OutsideRecoveryWindow: the archive does not have the target.
+            OutsideRecoveryWindow: the archive does not cover the target.
             UnknownRepository, UnknownSnapshot, SeveralClusters, UploadGone: there is nothing to recover.
-            PartOfOtherDatabase: the request is for a part, and the cluster was set back to before the snapshot.
+            PartOfOtherDatabase: this is a partial recovery, and the cluster was rolled back to before the snapshot.
         """
         request.ClearField("point")
         if request.upload_id:
-            # Only the child process reads a file, because it may be hostile.
+            # Only check that the upload exists. The file may be malicious, so only the child process opens it.
             self.uploads.find_source(request.upload_id, user)
             return
+
         repository = self._repositories.get(request.repository)
         snapshot_id = request.snapshot_id or LATEST
         if request.HasField("undo"):
             await self._statements.resolve_undo(repository, request)
             return
+
         manifest, point = await self._statements.find_point(repository, request, lineage)
         is_own_latest = snapshot_id == LATEST and not request.source_cluster
+        is_partial = request.HasField("selection")
         if point is not None:
             request.point.CopyFrom(point)
-        elif is_own_latest and manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
+        elif is_own_latest and manifest.cluster_id != lineage.cluster_id and not is_partial:
+            # The latest snapshot was taken by another cluster, such as the one that this cluster was restored from.
             manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
-        if request.HasField("selection") and await self._lineage_checker.is_abandoned(
-            manifest, with_changes=request.HasField("at")
-        ):
-            detail = "the cluster was set back to a state before the snapshot"
+
+        if is_partial and await self._lineage_checker.is_abandoned(manifest, with_changes=request.HasField("at")):
+            detail = "the cluster was rolled back to a state before the snapshot"
             raise reasons.part_of_other_database(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
 
     async def _choose_latest_of_ancestor(
         self, repository: RepositoryHandle, lineage: Lineage, restored: Manifest
     ) -> Manifest:
-        """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
+        """Resolve `latest` for a cluster that was created from the snapshot `restored`.
+
+        The source cluster may have taken newer snapshots since. A promoted standby ignores them, and a clone with a
+        different name, such as staging, gets the newest one.
+
+        Raises:
+            SeveralClusters: newer snapshots exist, and this cluster has the source's name. The user must choose,
+                because the cluster may have been restored precisely to get rid of the newer data.
+        """
         if any(takeover.cluster_id == restored.cluster_id for takeover in lineage.list_takeovers()):
             return restored
         source_name = restored.cluster_name
         newest = await repository.find_manifest(LATEST, source_name)
-        # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.
         if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:
             choices = (
-                f"snapshot {restored.snapshot_id} (the last before the restore of this cluster), "
-                f"or snapshot {newest.snapshot_id} (the newest of the old cluster)"
+                f"snapshot {restored.snapshot_id} (the last one before this cluster was restored), "
+                f"or snapshot {newest.snapshot_id} (the newest one from the old cluster)"
             )
             raise reasons.several_clusters(repository=repository.location, clusters=choices)
         return newest
 
     async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
-        """Run a process, and yield its events. The last one has a final state. The process is dead afterwards.
+        """Run one attempt in a child process, and yield its events. The last event contains the final job state.
+
+        The process is no longer running once the generator is closed.
 
         Args:
             job: the state of the job or the dry run.
-            document: the record of the job. None: a dry run.
-            stop: kills the process. The events that it has written until then still arrive.
+            document: the record id of the stored job, or None for a dry run.
+            stop: when this future completes, the process is killed. Events that it already sent are still yielded.
 
         Raises:
-            RecoveryInterrupted: the process has ended without a result, or has made no progress.
-            RecoveryTooLarge: it has run for too long.
+            RecoveryInterrupted: the process exited without a result, or stopped making progress.
+            RecoveryTooLarge: the process exceeded its time limit.
             QuiesceError: the snapshot cannot be pinned, or the directory cannot be created.
         """
         async with self._hold_source(job) as source, contextlib.AsyncExitStack() as resources:
             task = RecoveryTask(
-                self._cluster, source, job.SerializeToString(), None if document is None else document.parts
+                cluster=self._cluster,
+                source=source,
+                job=job.SerializeToString(),
+                document=None if document is None else document.parts,
             )
             directory = resources.enter_context(self._scratch.allocate())
             deadline_s = time.monotonic() + RECOVERY_S
@@ -146,7 +167,8 @@ class RecoveryProcesses:
                 child = await resources.enter_async_context(
                     run_child(RECOVERY, task, silence_s=self.stall_s, directory=directory, user=job.user)
                 )
-                resources.callback(asyncio.create_task(_kill_when_set(child, stop)).cancel)
+                kill_task = asyncio.create_task(_kill_when_set(child, stop))
+                resources.callback(kill_task.cancel)
                 async for event in child:
                     yield event
                     if event.job.state != JOB_STATE_UNSPECIFIED:
@@ -158,17 +180,17 @@ class RecoveryProcesses:
 
     @contextlib.asynccontextmanager
     async def _hold_source(self, job: Job) -> AsyncIterator[RecoverySource]:
-        """Keep the snapshot from being deleted while the block runs."""
+        """Yield the location of the snapshot, and keep the snapshot from being deleted while the block runs."""
         request = job.recovery.request
         if request.upload_id:
             yield self.uploads.find_source(request.upload_id, job.user)
             return
         repository = self._repositories.get(request.repository, Lane.JOBS)
         if request.HasField("undo") and job.attempts > 1:
-            # Only the archive tells the writes of the earlier attempts from conflicts.
+            # Wait for the archive to catch up, because it is needed to tell earlier attempts' writes from conflicts.
             await self._statements.wait_after_takeover(repository)
         protection = Protection.from_message(await repository.read_protection())
-        reason = f"recovery {job.id} reads it" if job.id else "the dry run of a recovery reads it"
+        reason = f"recovery {job.id} is reading it" if job.id else "a recovery dry run is reading it"
         async with repository.pin_temporarily(request.snapshot_id, reason):
             yield RecoverySource(repository.address_with_profile, protection)
 

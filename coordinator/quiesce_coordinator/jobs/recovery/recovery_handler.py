@@ -1,7 +1,11 @@
-"""The jobs of recoveries and undos.
+"""Connects recoveries and undos to the job manager, and decides whether to retry a failed attempt.
 
-The number of the attempt in the job's document also fences the child process, which reads it before each change. One
-late write of a part may still arrive, but it expects the versions that it has read. See docs/decisions/0170.
+A whole database is loaded under a hidden name, and published only when it is complete. Partial recoveries and undos
+write directly to the live database, so a failure can leave them half done.
+
+The attempt number in the stored job also fences the child process, which reads it before each change. One late write
+of a partial recovery can still arrive, but it is conditional on the record versions that the process read. See
+docs/decisions/0170.
 """
 
 from __future__ import annotations
@@ -47,20 +51,21 @@ from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger("recovery")
 
-# A job that ends each coordinator or cluster that runs it must not be repeated for ever.
+# A job that crashes every coordinator or cluster that runs it must not be retried forever.
 MAX_ATTEMPTS = 5
 _RETRY_PAUSE_S = 1.0
-# A fenced attempt may still create its hidden database. A restored cluster may have one from its snapshot.
+# Unused hidden databases are dropped periodically, because a fenced attempt can still create one, and a restored
+# cluster can inherit one from its snapshot.
 _SWEEP_INTERVAL_S = 30.0
 
 
 def build_recovery_job(request: RecoverRequest, user: str) -> Job:
-    """Return the job for a request."""
+    """Build a new recovery job to pass to `JobManager.start`."""
     return Job(kind=JOB_KIND_RECOVERY, user=user, request_id=request.request_id, recovery=Recovery(request=request))
 
 
 class RecoveryHandler(JobHandler):
-    """Admits and runs recoveries. `admission` gets the pools of jobs and dry runs."""
+    """Admits and runs recoveries. Jobs and dry runs are limited by separate admission pools."""
 
     def __init__(self, client: AsyncClient, processes: RecoveryProcesses, admission: AdmissionController) -> None:
         self.store = JobStore(client, JOB_KIND_RECOVERY)
@@ -70,7 +75,7 @@ class RecoveryHandler(JobHandler):
         self._dry_run_slots = admission.create_pool("dry_runs", RECOVERIES, _build_refusal)
 
     async def prepare(self, job: Job) -> None:
-        """Choose the snapshot. Raises WrongCluster, and the errors of `RecoveryProcesses.choose_snapshot`."""
+        """Resolve the snapshot, and assign the job id. Raises WrongCluster, or any error from `choose_snapshot`."""
         request = job.recovery.request
         lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
         if request.expected_cluster_id not in ("", lineage.cluster_id):
@@ -79,37 +84,43 @@ class RecoveryHandler(JobHandler):
         job.id = "" if request.dry_run else RECOVERY_ID_PREFIX + generate_id()
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:
-        """Raise RecoveryRefused if another recovery writes the same database."""
+        """Raise RecoveryRefused if another recovery is writing to the same database."""
         database = get_target_database(job.recovery.request)
         for other in filter(is_running, jobs):
             if get_target_database(other.recovery.request) == database:
-                raise reasons.recovery_refused(detail=f"{other.id} writes database `{database}`")
+                raise reasons.recovery_refused(detail=f"{other.id} is already writing to database `{database}`")
         _continue_unfinished_job(job.recovery, jobs)
 
     def hold_resources(self, job: Job, resources: contextlib.ExitStack) -> None:
-        """Take a slot and the uploaded file. Raises RecoveryRefused if the caller has used up its share."""
+        """Acquire a job slot, and hold the uploaded file. Raises RecoveryRefused if the caller's share is used up."""
         if job.attempts == 1:
             resources.enter_context(self._job_slots.acquire(PRINCIPAL.get()))
         else:
-            # The job was admitted before. Its user's roles are unknown here, so it leaves the reserve free.
-            slot = resources.enter_context(Slot(self._job_slots, SOLE_USER._replace(name=job.user or SOLE_USER.name)))
+            # A job that is taken over was already admitted, so it gets a slot unconditionally. Its user's roles are
+            # unknown here, so the slot does not come from the pool's reserve.
+            principal = SOLE_USER._replace(name=job.user or SOLE_USER.name)
+            slot = resources.enter_context(Slot(self._job_slots, principal))
             self._job_slots.set_amount(slot, 1)
-        resources.callback(self.processes.uploads.hold_for_job(job.recovery.request.upload_id))
+        release_upload = self.processes.uploads.hold_for_job(job.recovery.request.upload_id)
+        resources.callback(release_upload)
 
     @contextlib.asynccontextmanager
     async def admit_dry_run(self, job: Job) -> AsyncIterator[None]:
-        """Complete the first state of a dry run, and count the dry run while the block runs."""
+        """Initialize the job state for a dry run, and hold a dry run slot while the block runs."""
         await self.prepare(job)
         with self._dry_run_slots.acquire(PRINCIPAL.get()):
-            job.state, job.started_ms, job.attempts = JOB_STATE_RUNNING, clock_ms(), 1
+            job.state = JOB_STATE_RUNNING
+            job.started_ms = clock_ms()
+            job.attempts = 1
             _continue_unfinished_job(job.recovery, [entry.value for entry in await self.store.list_newest_first()])
             yield
 
     async def sweep_hidden_databases(self) -> None:
-        """Drop the hidden databases that no running attempt uses, until cancelled."""
+        """Periodically drop the hidden databases that no running attempt uses. Runs until cancelled."""
         while True:
             try:
-                # The databases come first: an attempt is recorded before its database is created.
+                # List the databases before the jobs. An attempt is stored before it creates its database, so this order
+                # never makes a new database look unused.
                 if hidden_names := await list_hidden_names(self._client):
                     jobs = [entry.value for entry in await self.store.list_newest_first()]
                     used_names = {format_hidden_name(job.id, job.attempts) for job in jobs if is_running(job)}
@@ -120,11 +131,11 @@ class RecoveryHandler(JobHandler):
                 await asyncio.sleep(_SWEEP_INTERVAL_S)
 
     async def run(self, runner: JobRunner) -> Job:
-        """Run the job. A cancel kills the process, but the job still succeeds if the process has done its work."""
+        """Run the job. Cancelling it kills the process, but the job still succeeds if the work was already done."""
         recovery = runner.job.recovery
         hit_failpoint("recovery.recorded")
         self.processes.uploads.end_call(recovery.request.upload_id)
-        # An earlier attempt may have written without a trace in the document.
+        # An earlier attempt may have written records without this being stored in the job, so assume that it did.
         recovery.writing = runner.job.attempts > 1
         result = await self._run_attempts(runner)
         hit_failpoint("recovery.settled")
@@ -132,49 +143,57 @@ class RecoveryHandler(JobHandler):
         return result
 
     async def _run_attempts(self, runner: JobRunner) -> Job:
+        """Run attempts until the recovery succeeds or fails permanently, and return the job's result.
+
+        A whole database is loaded under a hidden name, and then published under its real name. Only this kind of
+        recovery is retried, and only after a cluster outage, which leaves the hidden database in an unknown state.
+        An attempt that seemed to fail may still have published it. So before each retry, and before reporting a
+        failure, earlier attempts are fenced off and checked for a success report.
+        """
         job = runner.job
-        result = build_failure(reasons.recovery_interrupted(detail=f"its coordinator has ended {MAX_ATTEMPTS} times"))
-        while (report := await self._settle(runner, job.attempts - 1)) is None:
+        # The failure to report if takeovers have already used up all attempts.
+        detail = f"the coordinator running it stopped {MAX_ATTEMPTS} times"
+        result = build_failure(reasons.recovery_interrupted(detail=detail))
+        while True:
+            report = await self._fence_and_find_report(runner, last_number=job.attempts - 1)
+            if report is not None:
+                return _build_success(report)
             if job.cancelling or job.attempts > MAX_ATTEMPTS:
-                return _describe_failure(job, result)
+                return _build_final_failure(job, result)
+
             result = await self._run_attempt(runner)
             if result.state == JOB_STATE_SUCCEEDED:
                 return result
-            # A whole database starts again if the cluster was away, because its hidden database is unknown then.
-            if not is_whole_database(job.recovery.request) or build_job_error(result).scope is not Scope.CLUSTER:
-                if (report := await self._settle(runner, job.attempts)) is None:
-                    return _describe_failure(job, result)
+            should_retry = is_whole_database(job.recovery.request) and build_job_error(result).scope is Scope.CLUSTER
+            if not should_retry:
                 break
             await runner.begin_next_attempt()
-        return Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
+
+        report = await self._fence_and_find_report(runner, last_number=job.attempts)
+        return _build_final_failure(job, result) if report is None else _build_success(report)
 
     async def _run_attempt(self, runner: JobRunner) -> Job:
+        """Run one child process, copy its progress into the job, and return its result."""
         result = Job()
-        recovery = runner.job.recovery
         try:
             events = self.processes.run(runner.job, runner.document.rid, runner.cancellation)
             async with contextlib.aclosing(events):
                 async for event in events:
-                    if event.job.state != JOB_STATE_UNSPECIFIED:
-                        result = event.job
-                        continue
-                    runner.report_repository_wait(
-                        event.job.progress.repository_wait if event.job.HasField("progress") else None
-                    )
-                    if event.job.recovery.HasField("progress"):
-                        recovery.ClearField("progress")
-                    recovery.MergeFrom(event.job.recovery)
-                    if event.job.recovery.version_floor:
-                        runner.save()
+                    if event.job.state == JOB_STATE_UNSPECIFIED:
+                        _apply_child_progress(runner, event.job)
                     else:
-                        runner.publish_progress(count_recovered_records(runner.job))
+                        result = event.job
         except QuiesceError as error:
+            # An error during cleanup must not replace a result that the child already reported.
             if result.state == JOB_STATE_UNSPECIFIED:
                 return build_failure(error)
         return result
 
-    async def _settle(self, runner: JobRunner, last_number: int) -> RecoveryReport | None:
-        """Fence the attempts at a whole database up to a number. Return the report if one of them has succeeded."""
+    async def _fence_and_find_report(self, runner: JobRunner, last_number: int) -> RecoveryReport | None:
+        """Fence the attempts up to `last_number`, and return the report if one of them published its database.
+
+        This applies only to the recovery of a whole database. For other jobs, it returns None.
+        """
         job = runner.job
         if not is_whole_database(job.recovery.request) or not last_number:
             return None
@@ -184,9 +203,28 @@ class RecoveryHandler(JobHandler):
             try:
                 return await settle_attempts(self._client, job.recovery.request, job.id, last_number)
             except QuiesceError as error:
-                # Only the cluster knows whether the job has succeeded. So the job runs until the cluster answers.
+                # The outcome can only be read from the cluster, so keep retrying until the cluster is available.
                 log.warning("the outcome of a recovery is not known yet", job=job.id, error=error.message())
                 await asyncio.sleep(_RETRY_PAUSE_S)
+
+
+def _apply_child_progress(runner: JobRunner, update: Job) -> None:
+    """Merge a partial job state from the child process into the running job."""
+    runner.report_repository_wait(update.progress.repository_wait if update.HasField("progress") else None)
+    recovery = runner.job.recovery
+    if update.recovery.HasField("progress"):
+        # Merging alone would keep the old value of any counter that is now zero.
+        recovery.ClearField("progress")
+    recovery.MergeFrom(update.recovery)
+    if update.recovery.version_floor:
+        # The child does not continue until this value is stored.
+        runner.save()
+    else:
+        runner.publish_progress(count_recovered_records(runner.job))
+
+
+def _build_success(report: RecoveryReport) -> Job:
+    return Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
 
 
 def _build_refusal(_pool: Pool, detail: str) -> NotApplied:
@@ -194,33 +232,42 @@ def _build_refusal(_pool: Pool, detail: str) -> NotApplied:
 
 
 def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
-    """Let a recovery inherit from the unfinished job that it continues, if any. `jobs` begin with the newest."""
+    """If `recovery` repeats a job that was left half done, copy that job's `version_floor` and `start_index` into it.
+
+    These values let the new job recognize the records that were already written. `jobs` must be sorted newest first.
+    """
 
     def identify_part(request: RecoverRequest) -> tuple[object, ...]:
         return request.snapshot_id, request.point.position, get_target_database(request), request.selection
 
-    for job in (job for job in jobs if identify_part(job.recovery.request) == identify_part(recovery.request)):
+    for job in jobs:
+        if identify_part(job.recovery.request) != identify_part(recovery.request):
+            continue
         if job.state == JOB_STATE_SUCCEEDED:
             return
         if job.error.reason in (reasons.recovery_unfinished.reason, FailedAfterChange.reason):
             earlier = job.recovery
-            # Another rule asks for another result, unless it answers a conflict that has stopped the job.
+            # A different conflict rule asks for a different result, unless the earlier rule was to stop at conflicts.
             if earlier.request.on_conflict in (recovery.request.on_conflict, ON_CONFLICT_UNSPECIFIED, ON_CONFLICT_FAIL):
                 recovery.version_floor = earlier.version_floor
                 recovery.start_index = earlier.start_index
             return
 
 
-def _describe_failure(job: Job, result: Job) -> Job:
-    """Return the end of a job that has failed or is cancelled. Its error says whether anything was changed."""
+def _build_final_failure(job: Job, result: Job) -> Job:
+    """Return the result of a failed or cancelled job, with an error that tells the user whether data was changed.
+
+    `result` is the failure of the last attempt.
+    """
     error = build_job_error(result)
-    detail = (
-        error.fields["detail"]
-        if is_error(error, reasons.recovery_interrupted)
-        else error.describe_as_cause().rstrip(".")
-    )
-    if job.recovery.writing and not is_whole_database(job.recovery.request):
-        # Only an engine that ran from the start, and has ended by itself, knows what is written.
+    if is_error(error, reasons.recovery_interrupted):
+        detail = error.fields["detail"]
+    else:
+        detail = error.describe_as_cause().rstrip(".")
+
+    may_have_changed_data = job.recovery.writing and not is_whole_database(job.recovery.request)
+    if may_have_changed_data:
+        # The error accounts for all writes only if this was the first attempt, and it stopped by itself.
         is_killed = is_error(error, reasons.recovery_interrupted, reasons.recovery_too_large)
         if is_killed or error.scope is Scope.CLUSTER or job.cancelling or job.attempts > 1:
             error = reasons.recovery_unfinished(job_id=job.id, detail="it was cancelled" if job.cancelling else detail)

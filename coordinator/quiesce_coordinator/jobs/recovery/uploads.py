@@ -1,4 +1,7 @@
-"""Snapshot files that callers have sent for a recovery. Such a file and its passphrase are only on this coordinator."""
+"""Tracks the snapshot files that callers upload for a recovery.
+
+A file and its passphrase exist only on the coordinator that received them, so they do not survive a takeover.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 
 @dataclass(slots=True)
 class SnapshotUpload:
-    """A file. It is removed when its call has ended, and also the job that has taken it."""
+    """An uploaded file. It is deleted once both the upload call and any job that uses the file have finished."""
 
     id: str
     user: str
@@ -27,7 +30,7 @@ class SnapshotUpload:
 
 
 class SnapshotUploads:
-    """The files of this coordinator. `spool` limits their number and size."""
+    """The uploaded files on this coordinator. `spool` limits their number and size."""
 
     def __init__(self, spool: Spool) -> None:
         self._spool = spool
@@ -35,7 +38,7 @@ class SnapshotUploads:
 
     @contextlib.contextmanager
     def create(self, user: str, file_name: str, passphrase: str) -> Iterator[SnapshotUpload]:
-        """Provide the place for a file while the block runs. Raises the errors of `Spool.allocate_directory`."""
+        """Register a new upload, and hold its directory while the block runs. Raises SpoolFull or a disk error."""
         resources = contextlib.ExitStack()
         directory = resources.enter_context(self._spool.allocate_directory())
         source = RecoverySource(file=str(directory.path / "file"), file_name=file_name, passphrase=passphrase)
@@ -48,7 +51,7 @@ class SnapshotUploads:
             release()
 
     def find_source(self, upload_id: str, user: str) -> RecoverySource:
-        """Return a file that a user has sent. Raises UploadGone."""
+        """Return the location of a file that `user` uploaded. Raises UploadGone."""
         upload = self._uploads.get(upload_id)
         if upload is None or upload.user != user:
             raise reasons.upload_gone()
@@ -60,7 +63,7 @@ class SnapshotUploads:
         return (lambda: None) if upload is None else self._hold(upload)
 
     def end_call(self, upload_id: str) -> None:
-        """Let the call of an upload end. Only a recorded job does that, because a failed request may be repeated."""
+        """Let the upload call return. The job must be stored first, because a failed request may be retried."""
         if upload := self._uploads.get(upload_id):
             upload.taken_by_job.set()
 

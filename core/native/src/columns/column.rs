@@ -1,4 +1,4 @@
-//! The column of a property: single values, lists of values, or maps from texts to values.
+//! Builds the column of one property, which contains scalars, lists, or maps with string keys.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,7 +11,8 @@ use super::values::{Calendar, ValueArray, ValueType};
 /// The length of an Arrow array, and its buffers in Arrow's order.
 pub type ArrayBuffers<'py> = (usize, Vec<Bound<'py, PyBytes>>);
 
-/// What `@fieldTypes` says about a field: docs/formats/record.md.
+/// The type of a field according to `@fieldTypes`. `code` is the type of the value itself, and
+/// `shape` describes the item types of a collection. See docs/formats/record.md.
 #[derive(Clone, Copy, Default)]
 pub struct StoredType<'record> {
     pub code: &'record str,
@@ -19,7 +20,7 @@ pub struct StoredType<'record> {
 }
 
 pub struct Column {
-    /// For each list or map, the number of items up to its end. None: a column of single values.
+    /// The end offset of each list or map in `items`. None for a scalar column.
     collections: Option<ValueArray>,
     /// Only for maps.
     keys: Option<ValueArray>,
@@ -56,7 +57,8 @@ impl Column {
         rows.push_null();
     }
 
-    /// Appends a JSON value that is not null. Returns false, without a change, if it does not fit.
+    /// Appends a non-null JSON value. If the value or one of its items does not fit the column's
+    /// type, returns false and leaves the column unchanged.
     pub fn try_push(
         &mut self,
         value: &str,
@@ -75,6 +77,7 @@ impl Column {
         match (pushed, &mut self.collections) {
             (Some(()), Some(collections)) => collections.push_end(self.items.len()),
             _ => {
+                // Roll back the items that were appended before the failure.
                 self.items.truncate(length);
                 self.keys.iter_mut().for_each(|keys| keys.truncate(length));
             }
@@ -89,14 +92,19 @@ impl Column {
     }
 }
 
+/// Appends the items of a JSON array. Returns None if the value does not fit, in which case the
+/// caller must remove the items appended so far.
 fn push_list(
     items: &mut ValueArray,
     value: &str,
     stored: StoredType<'_>,
     calendar: &mut Calendar,
 ) -> Option<()> {
+    // The item types are either `*code` for all items, or `code;code;...` by position.
     let codes = match (stored.code, stored.shape) {
+        // A link list, set or bag: every item is a link.
         ("z" | "n" | "g", None) => "*x",
+        // An embedded list or set.
         ("" | "e", None | Some("e")) => "",
         ("" | "e", Some(shape)) => {
             strip_brackets(shape.strip_prefix('e').unwrap_or(shape), '[', ']')?
@@ -111,6 +119,8 @@ fn push_list(
     })
 }
 
+/// Appends the keys and values of a JSON object. Returns None if the value does not fit, in which
+/// case the caller must remove the entries appended so far.
 fn push_map(
     keys: &mut ValueArray,
     items: &mut ValueArray,
@@ -118,7 +128,9 @@ fn push_map(
     stored: StoredType<'_>,
     calendar: &mut Calendar,
 ) -> Option<()> {
+    // The value types are either `*code` for all values, or `key:code;key:code;...`.
     let codes = match (stored.code, stored.shape) {
+        // A link map: every value is a link.
         ("m", None) => "*x",
         ("", None) => "*",
         ("", Some(shape)) => strip_brackets(shape, '{', '}')?,
@@ -126,14 +138,17 @@ fn push_map(
     };
     let common_code = codes.strip_prefix('*');
     let mut codes_by_key = HashMap::new();
-    for entry in codes.split(';').filter(|_| common_code.is_none()) {
-        let (key, code) = entry.split_once(':')?;
-        codes_by_key.insert(decode_percent(key)?, code);
+    if common_code.is_none() {
+        for entry in codes.split(';') {
+            let (key, code) = entry.split_once(':')?;
+            codes_by_key.insert(decode_percent(key)?, code);
+        }
     }
+
     let fields = split_object(value)?;
     let mut names = HashSet::new();
     for field in &fields {
-        // With `@type` it is a document. Readers of Parquet refuse a map with a repeated key.
+        // An object with `@type` is an embedded document. Parquet readers reject duplicate map keys.
         if field.name == "@type" || !names.insert(&field.name) {
             return None;
         }
@@ -144,7 +159,7 @@ fn push_map(
     Some(())
 }
 
-/// Returns the codes in a shape. None: the shape has other brackets, or describes nested values.
+/// Returns the type codes inside a shape, or None if it uses other brackets or is nested.
 fn strip_brackets(shape: &str, open: char, close: char) -> Option<&str> {
     let codes = shape.strip_prefix(open)?.strip_suffix(close)?;
     (!codes.contains(['[', '{'])).then_some(codes)

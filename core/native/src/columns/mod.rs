@@ -1,7 +1,8 @@
-//! Turns records into columns in the memory layout of Apache Arrow, for exports to Parquet.
+//! Converts records to columns in Apache Arrow's memory layout, for Parquet exports.
 //!
-//! docs/formats/parquet.md has the rules. A value is in its column or in the JSON of its row, and
-//! never in both.
+//! Each declared property gets a typed column. Undeclared fields, and values that do not fit their
+//! column, go into the row's JSON column. Every value is stored in exactly one of the two places.
+//! See docs/formats/parquet.md.
 
 mod column;
 mod text;
@@ -22,23 +23,25 @@ use column::{ArrayBuffers, Column, StoredType};
 use text::{encode_base64, push_quoted, split_object, unquote, Field};
 use values::{Calendar, ValueArray, ValueType};
 
-/// A run ends after so many records, or when it has so many bytes.
+// A run of records is closed when it reaches either limit.
 const RUN_RECORDS: usize = 512;
 const RUN_BYTES: usize = 1 << 20;
 const FIELD_TYPES: &str = "@fieldTypes";
 
-/// For each run: its record cluster, the number of its records, and the records.
+/// For each run: (record cluster id, record count, encoded records).
 type Runs<'py> = Vec<(u64, usize, Bound<'py, PyBytes>)>;
 
-/// Splits an encoded ScanResponse into short runs of records of one record cluster.
+/// Splits an encoded ScanResponse into runs: small batches of records from one record cluster.
 ///
-/// Returns the log index, and the runs. The records of a run are an encoded ScanResponse.
+/// Returns the log index and the runs. Each run is itself encoded as a ScanResponse.
 ///
-/// Raises ValueError: the message is not a ScanResponse.
+/// Raises ValueError if the message is not a ScanResponse.
 #[pyfunction]
 pub fn split_scan<'py>(py: Python<'py>, message: &[u8]) -> PyResult<(u64, Runs<'py>)> {
     let mut runs = Runs::new();
-    let (mut run, mut cluster, mut records) = (Vec::new(), 0, 0);
+    let mut run = Vec::new();
+    let mut cluster = 0;
+    let mut records = 0;
     let index = read_scan(message, |record| {
         let is_full = records >= RUN_RECORDS || run.len() >= RUN_BYTES;
         if records > 0 && (is_full || record.cluster != cluster) {
@@ -47,7 +50,8 @@ pub fn split_scan<'py>(py: Python<'py>, message: &[u8]) -> PyResult<(u64, Runs<'
             records = 0;
         }
         record.write(&mut run);
-        (cluster, records) = (record.cluster, records + 1);
+        cluster = record.cluster;
+        records += 1;
         Ok(())
     })
     .map_err(to_value_error)?;
@@ -61,7 +65,7 @@ fn to_value_error(error: DecodeError) -> PyErr {
     PyValueError::new_err(error.to_string())
 }
 
-/// What a record has for one column.
+/// A record's value for one column.
 #[derive(Clone, Copy, Default)]
 struct Cell<'record> {
     value: Option<&'record str>,
@@ -73,12 +77,12 @@ struct Cell<'record> {
 ///
 /// Args:
 /// * `class_name`: None for records without a class.
-/// * `columns`: for each column, the name of its field, its collection (`list`, `map` or empty),
-///   and the type of its values: `JSON`, or a type of OrientDB.
-/// * `find_day(milliseconds)`: returns the days since 1970 if the time is a midnight in the time
-///   zone of the database, otherwise None. None: the time zone is UTC.
+/// * `columns`: (field name, collection kind, value type) for each column. The kind is `list`, `map`
+///   or empty, and the type is `JSON` or an OrientDB type.
+/// * `find_day(milliseconds)`: returns the days since 1970 if the time is midnight in the database's
+///   time zone, otherwise None. Pass None instead of a function if the time zone is UTC.
 ///
-/// Raises ValueError: a collection or a type is unknown.
+/// Raises ValueError if a collection kind or a type is unknown.
 #[pyclass]
 pub struct ColumnBuilder {
     class_name: Option<String>,
@@ -123,13 +127,13 @@ impl ColumnBuilder {
                 .iter()
                 .map(|(_, collection, value_type)| Column::new(collection, value_type))
                 .collect::<Option<_>>()
-                .ok_or_else(|| PyValueError::new_err("the type of a column is unknown"))?,
+                .ok_or_else(|| PyValueError::new_err("unknown column type"))?,
         })
     }
 
-    /// Appends a row for each record of a run of `split_scan`.
+    /// Appends one row per record of a run from `split_scan`.
     ///
-    /// Raises ValueError: the run is not a ScanResponse. Raises the errors of `find_day`.
+    /// Raises ValueError if the run is not a ScanResponse. Errors from `find_day` propagate.
     fn append(&mut self, run: &[u8]) -> PyResult<()> {
         let mut text = String::new();
         read_scan(run, |record| {
@@ -146,7 +150,7 @@ impl ColumnBuilder {
         self.ids.len()
     }
 
-    /// The memory of these rows, in bytes.
+    /// The size of the buffered rows, in bytes.
     #[getter]
     fn size(&self) -> usize {
         let arrays = [&self.ids, &self.versions, &self.classes, &self.json];
@@ -156,7 +160,7 @@ impl ColumnBuilder {
 
     /// Removes the rows, and returns the length and the buffers of each array.
     ///
-    /// The array of a list is followed by its items, and that of a map by its keys and its items.
+    /// A list array is followed by its item array, and a map array by its key and item arrays.
     fn take<'py>(&mut self, py: Python<'py>) -> Vec<ArrayBuffers<'py>> {
         let mut arrays = vec![
             self.ids.take(py),
@@ -170,7 +174,8 @@ impl ColumnBuilder {
 }
 
 impl ColumnBuilder {
-    /// `text` is a buffer that the rows share.
+    /// Appends one record to all columns. A blob or an unparsable document gets null properties, and
+    /// its body goes into the JSON column as Base64. `text` is a reused scratch buffer.
     fn push_row(&mut self, record: &Record<'_>, text: &mut String) {
         text.clear();
         // Writing to a String cannot fail.
@@ -181,6 +186,7 @@ impl ColumnBuilder {
             Some(name) => self.classes.push(name.as_bytes()),
             None => self.classes.push_null(),
         }
+
         let is_document = record.kind == u64::from(DOCUMENT);
         let body = std::str::from_utf8(record.body).ok();
         text.clear();
@@ -198,9 +204,10 @@ impl ColumnBuilder {
         self.json.push(text.as_bytes());
     }
 
-    /// Appends one value to each column, and all other fields to `json`.
+    /// Distributes the fields of a document: each property column gets one value or null, and the
+    /// fields that no column stores are appended to `json`.
     fn push_fields(&mut self, fields: &[Field<'_>], json: &mut String) {
-        // If a name is repeated, its last value counts, as for every reader of documents.
+        // Fill the columns. If a name is repeated, the last value wins, as in all document readers.
         let types_field = fields.iter().rfind(|field| field.name == FIELD_TYPES);
         let field_types = types_field.and_then(|field| unquote(field.value));
         let mut cells = vec![Cell::default(); self.columns.len()];
@@ -219,6 +226,7 @@ impl ColumnBuilder {
             .collect();
         self.push_cells(&mut cells);
 
+        // Copy the remaining fields. `@class` is redundant if it matches the class column.
         let class_field = fields.iter().rfind(|field| field.name == "@class");
         let class_name = class_field.and_then(|field| unquote(field.value));
         let has_own_class =
@@ -234,6 +242,8 @@ impl ColumnBuilder {
                 json.push_str(field.value);
             }
         }
+
+        // Keep the `@fieldTypes` entries of all values that are still stored as JSON.
         let has_typed_column =
             |column: usize| cells[column].is_in_column && !self.columns[column].is_json();
         let other_entries: Vec<_> = entries
@@ -247,7 +257,8 @@ impl ColumnBuilder {
         }
     }
 
-    /// Gives an entry of `@fieldTypes` to the cell that it describes. Returns the number of its column.
+    /// Stores a `@fieldTypes` entry (`name=code` or `name==shape`) in its field's cell. Returns the
+    /// column number, or None if the field has no column.
     fn read_type_entry<'record>(
         &self,
         entry: &'record str,
@@ -267,7 +278,7 @@ impl ColumnBuilder {
     fn push_cells(&mut self, cells: &mut [Cell<'_>]) {
         let columns = self.columns.iter_mut().zip(&mut self.unfit_values);
         for ((column, unfit_values), cell) in columns.zip(cells) {
-            // A null stays in the JSON: only there it differs from a missing field.
+            // An explicit null stays in the JSON, because in a column it looks like a missing field.
             if let Some(value) = cell.value.filter(|value| *value != "null") {
                 cell.is_in_column = column.try_push(value, cell.stored_type, &mut self.calendar);
                 *unfit_values += u64::from(!cell.is_in_column);

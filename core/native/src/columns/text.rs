@@ -1,4 +1,4 @@
-//! The parts of JSON texts, and the encodings inside them.
+//! Splits JSON into fields and items, and handles string escapes, Base64 and percent-encoding.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -33,7 +33,7 @@ pub fn split_object(text: &str) -> Option<Vec<Field<'_>>> {
     Some(fields)
 }
 
-/// Calls `visit` for each item of a JSON array. Returns None if `visit` does, or if it is no array.
+/// Calls `visit` for each item of a JSON array. Returns None if `visit` fails or `text` is not an array.
 pub fn split_array(text: &str, mut visit: impl FnMut(&str) -> Option<()>) -> Option<()> {
     visit_items(text.as_bytes(), b'[', b']', |at| {
         let end = skip_value(text.as_bytes(), at, MAX_DEPTH)?;
@@ -41,7 +41,7 @@ pub fn split_array(text: &str, mut visit: impl FnMut(&str) -> Option<()>) -> Opt
     })
 }
 
-/// Calls `skip_item` with the start of each item between two brackets. It returns the item's end.
+/// Walks a bracketed, comma-separated list. `skip_item` maps the start offset of an item to its end.
 fn visit_items(
     data: &[u8],
     open: u8,
@@ -58,7 +58,7 @@ fn visit_items(
     (skip_space(data, skip_byte(data, at, close)?) == data.len()).then_some(())
 }
 
-/// Returns the content of a valid JSON value, or None if it is not a string.
+/// Decodes a JSON string, including its escapes. Returns None for any other valid JSON value.
 pub fn unquote(value: &str) -> Option<Cow<'_, str>> {
     let mut rest = value.strip_prefix('"')?.strip_suffix('"')?;
     if !rest.contains('\\') {
@@ -67,8 +67,10 @@ pub fn unquote(value: &str) -> Option<Cow<'_, str>> {
     let mut content = String::with_capacity(rest.len());
     while let Some((plain, escape)) = rest.split_once('\\') {
         let bytes = escape.as_bytes();
+        // The code point, and the length of the escape after its backslash.
         let (code, length) = match *bytes.first()? {
             b'u' => match code_unit(bytes, 1)? {
+                // A surrogate pair: `\uXXXX\uXXXX`.
                 high @ 0xd800..=0xdbff => {
                     let low = code_unit(bytes, 7)?;
                     (0x10000 + ((high & 0x3ff) << 10 | low & 0x3ff), 11)
@@ -89,7 +91,7 @@ pub fn unquote(value: &str) -> Option<Cow<'_, str>> {
     Some(Cow::Owned(content + rest))
 }
 
-/// Appends a text as a JSON string.
+/// Appends `text` as a JSON string.
 pub fn push_quoted(text: &str, json: &mut String) {
     json.push('"');
     for character in text.chars() {
@@ -113,11 +115,12 @@ pub fn encode_base64(data: &[u8], out: &mut String) {
     }
 }
 
-/// Returns None unless `encode_base64` gives the same text again.
+/// Decodes canonical Base64. Returns None if encoding the result would not reproduce `text`.
 pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim_end_matches('=');
     let mut data = Vec::with_capacity(digits.len() * 3 / 4);
-    let (mut bits, mut count) = (0_u32, 0);
+    let mut bits = 0_u32;
+    let mut bit_count = 0;
     for digit in digits.bytes() {
         let value = match digit {
             b'A'..=b'Z' => digit - b'A',
@@ -127,17 +130,20 @@ pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
             b'/' => 63,
             _ => return None,
         };
-        (bits, count) = (bits << 6 | u32::from(value), count + 6);
-        if count >= 8 {
-            count -= 8;
-            data.push((bits >> count) as u8);
-            bits &= (1 << count) - 1;
+        bits = bits << 6 | u32::from(value);
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            data.push((bits >> bit_count) as u8);
+            bits &= (1 << bit_count) - 1;
         }
     }
-    (bits == 0 && count < 6 && text.len() == data.len().div_ceil(3) * 4).then_some(data)
+    let has_leftover_data = bits != 0 || bit_count >= 6;
+    let is_padded = text.len() == data.len().div_ceil(3) * 4;
+    (is_padded && !has_leftover_data).then_some(data)
 }
 
-/// Replaces each `%XX` in the key of a shape by its byte.
+/// Decodes the `%XX` escapes in a map key of a shape.
 pub fn decode_percent(key: &str) -> Option<Vec<u8>> {
     let mut parts = key.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

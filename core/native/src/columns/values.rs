@@ -1,4 +1,7 @@
-//! An Arrow array of single values, and the rules that say which JSON values fit into it.
+//! An Arrow array of scalars, and the rules for converting JSON values to its type without loss.
+//!
+//! `code` arguments are `@fieldTypes` codes: `b` byte or binary, `s` short, `l` long, `f` float,
+//! `d` double, `c` decimal, `a` date, `t` datetime, `x` link, or empty for the plain JSON type.
 
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -7,9 +10,9 @@ use super::column::ArrayBuffers;
 use super::text::{decode_base64, unquote};
 
 const DAY_MS: i64 = 86_400_000;
-/// The years 1 to 9999. Spark and Python have no others.
+/// The years 1 to 9999, which is the range that Spark and Python support.
 const TIMES_MS: std::ops::Range<i64> = -62_135_596_800_000..253_402_300_800_000;
-/// As in core/quiesce_core/parquet/files.py.
+/// Must match the decimal type in cli/quiesce_cli/parquet/files.py.
 const DECIMAL_PRECISION: u32 = 38;
 const DECIMAL_SCALE: i64 = 18;
 
@@ -52,7 +55,7 @@ impl ValueType {
         })
     }
 
-    /// Returns the bytes of each value. None: the values have offsets.
+    /// Returns the size of one value in bytes, or None for a variable-length type.
     fn width(self) -> Option<usize> {
         match self {
             Self::Boolean => Some(1),
@@ -114,7 +117,8 @@ impl ValueArray {
         self.valid.push(0);
     }
 
-    /// Appends a JSON value with its code in `@fieldTypes`. Returns None if it does not fit.
+    /// Converts a JSON value to the array's type and appends it. `code` is the value's type code in
+    /// `@fieldTypes`. Returns None if the types are incompatible or the conversion would be lossy.
     pub fn try_push(&mut self, value: &str, code: &str, calendar: &mut Calendar) -> Option<()> {
         match (self.value_type, code) {
             _ if value == "null" => self.push_null(),
@@ -129,16 +133,14 @@ impl ValueArray {
             (ValueType::Float, _) => self.push(&to_float(value, code)?.to_ne_bytes()),
             (ValueType::Double, _) => self.push(&to_double(value, code)?.to_ne_bytes()),
             (ValueType::Decimal, _) => self.push(&to_decimal(value, code)?.to_ne_bytes()),
-            (ValueType::DateTime, _) => self.push(
-                &calendar
-                    .check_instant(to_time(value, code)?, code)?
-                    .to_ne_bytes(),
-            ),
-            (ValueType::Date, _) => self.push(
-                &calendar
-                    .compute_day(to_time(value, code)?, code)?
-                    .to_ne_bytes(),
-            ),
+            (ValueType::DateTime, _) => {
+                let time_ms = calendar.check_instant(to_time(value, code)?, code)?;
+                self.push(&time_ms.to_ne_bytes());
+            }
+            (ValueType::Date, _) => {
+                let day = calendar.compute_day(to_time(value, code)?, code)?;
+                self.push(&day.to_ne_bytes());
+            }
             (ValueType::Text, "") => self.push(unquote(value)?.as_bytes()),
             (ValueType::Binary, "" | "b") => self.push(&decode_base64(&unquote(value)?)?),
             (ValueType::Link, "" | "x") => {
@@ -180,11 +182,11 @@ fn pack_bits(flags: &[u8]) -> Vec<u8> {
     flags.chunks(8).map(pack).collect()
 }
 
-/// The days of a database. A DATE is stored as a midnight in the time zone of the database.
+/// Converts timestamps to days. A DATE is stored as midnight in the database's time zone.
 pub struct Calendar {
     /// See `ColumnBuilder`.
     pub find_day: Option<Py<PyAny>>,
-    /// What `find_day` has raised, such as KeyboardInterrupt.
+    /// The exception that `find_day` raised, such as KeyboardInterrupt.
     pub error: Option<PyErr>,
 }
 
@@ -196,7 +198,8 @@ impl Calendar {
         self.find_local_day(time_ms)
     }
 
-    /// Returns None for a date that means another instant in the time zone of the database.
+    /// Returns `time_ms`, or None for a date that stands for a different instant in the database's
+    /// time zone.
     fn check_instant(&mut self, time_ms: i64, code: &str) -> Option<i64> {
         if is_plain_date(time_ms, code) && self.find_day.is_some() {
             self.find_local_day(time_ms)?;
@@ -212,7 +215,7 @@ impl Calendar {
     }
 }
 
-/// In every time zone, clients may store a date as the midnight of UTC.
+/// Whether the value is a date stored as midnight UTC, which clients may write in any time zone.
 fn is_plain_date(time_ms: i64, code: &str) -> bool {
     code == "a" && time_ms % DAY_MS == 0
 }
@@ -227,9 +230,10 @@ fn is_number(value: &str, code: &str) -> bool {
         && value.starts_with(|first: char| first == '-' || first.is_ascii_digit())
 }
 
+/// Converts a JSON value to a double. Returns None if an integer or decimal would lose digits.
 fn to_double(value: &str, code: &str) -> Option<f64> {
     if matches!(code, "f" | "d") && value.starts_with('"') {
-        // Exports of OrientDB 1.7 and earlier have a letter after these.
+        // OrientDB 1.7 and earlier export these special values with a type suffix.
         return match unquote(value)?.trim_end_matches(['f', 'd']) {
             "NaN" => Some(f64::NAN),
             "Infinity" => Some(f64::INFINITY),
@@ -257,49 +261,53 @@ fn to_float(value: &str, code: &str) -> Option<f32> {
     fits.then_some(float)
 }
 
-/// Whether the shortest text of a finite number has the value of a JSON number.
+/// Whether the shortest decimal representation of a finite `number` equals the JSON number `value`.
 fn has_same_digits(value: &str, number: impl std::fmt::LowerExp) -> bool {
     parse_decimal(value).is_some_and(|exact| parse_decimal(&format!("{number:e}")) == Some(exact))
 }
 
 fn to_decimal(value: &str, code: &str) -> Option<i128> {
-    let (digits, exponent) = is_number(value, code).then(|| parse_decimal(value))??;
+    if !is_number(value, code) {
+        return None;
+    }
+    let (digits, exponent) = parse_decimal(value)?;
     let factor = 10_i128.checked_pow(u32::try_from(exponent + DECIMAL_SCALE).ok()?)?;
     let scaled = digits.checked_mul(factor)?;
     (scaled.unsigned_abs() < 10_u128.pow(DECIMAL_PRECISION)).then_some(scaled)
 }
 
-/// Returns the digits of a JSON number without zeros at their end, and their power of ten.
+/// Parses a JSON number into (significand, power of ten), without trailing zeros in the significand.
+/// For example, `1.50` gives (15, -1). Returns None on overflow.
 fn parse_decimal(number: &str) -> Option<(i128, i64)> {
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let (mut digits, mut zeros) = (0_i128, 0);
-    for digit in whole
-        .trim_start_matches('-')
-        .bytes()
-        .chain(fraction.bytes())
-    {
+    let mut digits = 0_i128;
+    // Zeros are shifted into `digits` only when a non-zero digit follows them.
+    let mut pending_zeros = 0;
+    let unsigned_whole = whole.trim_start_matches('-');
+    for digit in unsigned_whole.bytes().chain(fraction.bytes()) {
         if digit == b'0' {
-            zeros += u32::from(digits != 0);
+            pending_zeros += u32::from(digits != 0);
         } else {
-            let shifted = digits.checked_mul(10_i128.checked_pow(zeros + 1)?)?;
-            (digits, zeros) = (shifted.checked_add(i128::from(digit - b'0'))?, 0);
+            let shifted = digits.checked_mul(10_i128.checked_pow(pending_zeros + 1)?)?;
+            digits = shifted.checked_add(i128::from(digit - b'0'))?;
+            pending_zeros = 0;
         }
     }
     if digits == 0 {
         return Some((0, 0));
     }
-    let exponent = i64::from(exponent.parse::<i32>().ok()?) + i64::from(zeros);
+    let exponent = i64::from(exponent.parse::<i32>().ok()?) + i64::from(pending_zeros);
     let sign = if whole.starts_with('-') { -1 } else { 1 };
     Some((sign * digits, exponent - fraction.len() as i64))
 }
 
-/// Whether a text is a record id in its only usual form, so that a join finds the record.
+/// Whether a string is a record id in canonical form. Other spellings would not match in a join.
 fn is_link(text: &str) -> bool {
-    let is_usual = |number: &str| {
+    let is_canonical = |number: &str| {
         number.parse::<i64>().is_ok()
             && (number == "0" || !number.trim_start_matches('-').starts_with(['0', '+']))
     };
     let parts = text.strip_prefix('#').and_then(|id| id.split_once(':'));
-    parts.is_some_and(|(cluster, position)| is_usual(cluster) && is_usual(position))
+    parts.is_some_and(|(cluster, position)| is_canonical(cluster) && is_canonical(position))
 }

@@ -1,4 +1,4 @@
-//! Finds the records that may contain dates as text. Few exports have any.
+//! Finds the records of an export that may store dates as strings. Few exports contain any.
 
 use memchr::memchr_iter;
 use pyo3::prelude::*;
@@ -6,7 +6,7 @@ use pyo3::types::{PyBytes, PyList, PyTuple};
 
 use super::links::BODY;
 
-/// Returns the indexes of records whose body contains a text that starts like a date:
+/// Returns the indexes of records whose body contains a string that starts like a date:
 /// `"yyyy-MM-dd`.
 #[pyfunction]
 pub fn maybe_dated(records: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {

@@ -1,4 +1,6 @@
-//! Reads one record: its id, its version, and its body in the format of docs/formats/record.md.
+//! Parses one record of an OrientDB export into its id, version and body (docs/formats/record.md).
+//!
+//! The methods return None for anything unusual, which leaves the record to the Python parser.
 
 use super::field_types::contains_all_entries;
 use crate::json::{
@@ -16,7 +18,7 @@ pub struct Document {
     pub cluster: u64,
     pub position: u64,
     pub version: u64,
-    /// The offset of the end of its body in the buffer of all bodies.
+    /// The offset where its body ends in the shared body buffer.
     pub body_end: usize,
 }
 
@@ -55,10 +57,13 @@ impl<'data> RecordReader<'data> {
         RecordReader { data, at, out }
     }
 
-    /// Reads a record from its opening brace.
+    /// Parses the record at the cursor, appends its body to `out`, and returns its id and version.
+    ///
+    /// The body omits `@type`, `@rid` and `@version`, and has `@class` first and `@fieldTypes` last.
+    /// Returns None if the record needs the Python parser. `out` may then hold partial output.
     pub fn read_record(&mut self) -> Option<Document> {
         let start = self.at;
-        let body = self.out.len();
+        let body_start = self.out.len();
         let mut keys = ReservedKeys::default();
         self.out.push(b'{');
         self.expect_byte(b'{')?;
@@ -71,22 +76,25 @@ impl<'data> RecordReader<'data> {
                 self.expect_byte(b',')?;
             }
         }
+        // Only documents, vertices and edges take the fast path.
         if !matches!(keys.kind.unwrap_or(b"d"), b"d" | b"v" | b"e") {
             return None;
         }
+
         if let (Some(class), false) = (keys.class, keys.class_written) {
-            self.insert_class_first(body, class);
+            self.insert_class_first(body_start, class);
         }
         if let Some(types) = keys.types {
-            self.push_types(body, types);
+            self.push_types(body_start, types);
         }
         self.out.push(b'}');
-        if !self.out.get(body..)?.is_ascii() {
-            std::str::from_utf8(self.out.get(body..)?).ok()?;
-        }
-        if reserved_key_error(self.out.get(body..)?).is_some() {
+
+        let body = self.out.get(body_start..)?;
+        let is_utf8 = body.is_ascii() || std::str::from_utf8(body).is_ok();
+        if !is_utf8 || reserved_key_error(body).is_some() {
             return None;
         }
+
         let rid = keys.rid?.strip_prefix(b"#")?;
         let colon = rid.iter().position(|byte| *byte == b':')?;
         let document = Document {
@@ -102,6 +110,8 @@ impl<'data> RecordReader<'data> {
         fits.then_some(document)
     }
 
+    /// Reads one top-level field. Reserved keys are collected in `keys`, and ordinary fields are
+    /// copied to `out`. `@class` is also copied if it comes first, where the body needs it.
     fn read_field(&mut self, keys: &mut ReservedKeys<'data>) -> Option<()> {
         let name = self.read_string()?;
         self.expect_byte(b':')?;
@@ -127,6 +137,7 @@ impl<'data> RecordReader<'data> {
             }
             b"@fieldTypes" => {
                 let later_types = self.read_types()?;
+                // OrientDB 3.2 writes this key twice. The later list must include the earlier one.
                 if let Some(earlier_types) = keys.types.replace(later_types) {
                     contains_all_entries(later_types, earlier_types).then_some(())?;
                 }
@@ -180,7 +191,9 @@ impl<'data> RecordReader<'data> {
         Some(())
     }
 
-    /// Reads an embedded document or a map. Its `@fieldTypes`, if any, is written once, at the end.
+    /// Copies an embedded document or a map to `out`, with its `@fieldTypes` moved to the end.
+    ///
+    /// Returns None if the JSON is invalid or too deep, or if a repeated `@fieldTypes` drops entries.
     fn read_object(&mut self, remaining_depth: usize) -> Option<()> {
         self.expect_byte(b'{')?;
         let start = self.out.len();
@@ -257,7 +270,7 @@ impl<'data> RecordReader<'data> {
         Some(text)
     }
 
-    /// Reads one byte, after optional white space. Returns None if it is another byte.
+    /// Skips white space and consumes `expected`. Returns None if a different byte follows.
     fn expect_byte(&mut self, expected: u8) -> Option<()> {
         if self.data.get(self.at).copied().is_some_and(is_space) {
             self.at = skip_space(self.data, self.at);

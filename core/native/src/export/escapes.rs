@@ -1,18 +1,20 @@
-//! Writes JSON text with the escapes that OrientDB's importer reads. `to_ascii_json` in
-//! core/quiesce_core/orientdb/json_text.py lists them.
+//! Rewrites JSON so that it uses only the escapes that OrientDB's importer understands. They are
+//! listed at `to_ascii_json` in core/quiesce_core/orientdb/json_text.py.
 
 use crate::json::code_unit;
 
-/// Appends text in ASCII. Returns None if it is not compact JSON in UTF-8. In that case, `out` may
-/// have grown.
+/// Appends JSON as printable ASCII. Control and non-ASCII characters become `\uXXXX` escapes, and
+/// unnecessary escapes are removed.
+///
+/// Returns None if `text` is not compact JSON in UTF-8. `out` may then hold partial output.
 pub fn push_ascii(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    // Without a branch, so that the compiler can process many bytes at once. Most texts need no
-    // change.
+    // Fast path: most input needs no change. The loop is branch-free so that it can be vectorized.
     let any_escape = text.iter().fold(0, |any, byte| any | needs_escape(*byte));
     if any_escape == 0 {
         out.extend_from_slice(text);
         return Some(());
     }
+
     let mut rest = text;
     while let Some(at) = rest.iter().position(|byte| self::needs_escape(*byte) != 0) {
         let (plain, unescaped) = rest.split_at(at);

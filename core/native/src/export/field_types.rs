@@ -1,5 +1,4 @@
-//! `@fieldTypes`: the types of fields, as `name=code,name=code`. Engines from 3.2 on write it
-//! twice.
+//! Compares `@fieldTypes` lists (`name=code,name=code`). OrientDB 3.2 and later write the key twice.
 
 use std::collections::HashSet;
 

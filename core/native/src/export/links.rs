@@ -1,5 +1,5 @@
-//! Finds the records whose links need a slower check. Most records only have links to records of
-//! the same export.
+//! Finds the records of an export whose links need the slower check in Python. Most records skip
+//! that check, because they link only to records of the same export.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,13 +19,13 @@ pub const BODY: usize = 4;
 /// The ids of an export's records.
 ///
 /// Args:
-/// * `runs`: for each record cluster, the starts and the ends of its runs of positions, ascending.
-/// * `apart`: ids in these runs that do not count.
-/// * `skipped`: further such ids. The caller may still add ids to this set.
+/// * `runs`: for each record cluster, the sorted starts and exclusive ends of its position ranges.
+/// * `excluded`: ids within these ranges that are treated as unknown.
+/// * `skipped`: like `excluded`, but the caller may add ids to this set later.
 #[pyclass(frozen)]
 pub struct KnownRecords {
     runs: HashMap<u64, (PyBuffer<u64>, PyBuffer<u64>)>,
-    apart: HashSet<Rid>,
+    excluded: HashSet<Rid>,
     skipped: Py<PySet>,
 }
 
@@ -34,28 +34,27 @@ impl KnownRecords {
     #[new]
     fn new(
         runs: HashMap<u64, (PyBuffer<u64>, PyBuffer<u64>)>,
-        apart: HashSet<Rid>,
+        excluded: HashSet<Rid>,
         skipped: Py<PySet>,
     ) -> Self {
         Self {
             runs,
-            apart,
+            excluded,
             skipped,
         }
     }
 
-    /// Searches the bodies of those `records` that have this `kind`.
+    /// Checks the record ids in the bodies of all `records` of this `kind`.
     ///
-    /// Returns the number of texts that are ids of known records, and the indexes of the records
-    /// that need a slower check. A record needs one if it contains an unknown id, or escapes that
-    /// may hide an id. If `closely` is set, any id is enough. The texts of these records are not
-    /// counted.
-    fn look(
+    /// Returns the number of ids that resolve to known records, and the indexes of the suspects:
+    /// records that need the slower check. A suspect contains an unknown id, or escapes that may hide
+    /// an id. With `suspect_all_links`, any id makes a record a suspect. Ids in suspects are not counted.
+    fn find_suspects(
         &self,
         py: Python<'_>,
         records: &Bound<'_, PyList>,
         kind: i32,
-        closely: bool,
+        suspect_all_links: bool,
     ) -> PyResult<(u64, Vec<usize>)> {
         let mut resolved = 0;
         let mut suspects = Vec::new();
@@ -66,7 +65,7 @@ impl KnownRecords {
             }
             let body = record.get_item(BODY)?;
             match self.count_known_rids(py, body.cast::<PyBytes>()?.as_bytes())? {
-                Some(count) if count == 0 || !closely => resolved += count,
+                Some(count) if count == 0 || !suspect_all_links => resolved += count,
                 _ => suspects.push(index),
             }
         }
@@ -104,15 +103,19 @@ impl KnownRecords {
     }
 
     fn contains(&self, py: Python<'_>, rid: Rid) -> PyResult<bool> {
-        let Some((starts, ends)) = self.runs.get(&rid.0) else {
+        let (cluster, position) = rid;
+        let Some((starts, ends)) = self.runs.get(&cluster) else {
             return Ok(false);
         };
         let (Some(starts), Some(ends)) = (starts.as_slice(py), ends.as_slice(py)) else {
             return Ok(false);
         };
-        let next_run = starts.partition_point(|start| start.get() <= rid.1);
-        let inside = next_run > 0 && ends.get(next_run - 1).is_some_and(|end| rid.1 < end.get());
-        if !inside || self.apart.contains(&rid) {
+        let next_run = starts.partition_point(|start| start.get() <= position);
+        let inside = next_run > 0
+            && ends
+                .get(next_run - 1)
+                .is_some_and(|end| position < end.get());
+        if !inside || self.excluded.contains(&rid) {
             return Ok(false);
         }
         let skipped = self.skipped.bind(py);
@@ -129,7 +132,7 @@ enum RidToken {
     Rid(Rid, usize),
 }
 
-/// Reads the text after `"#`.
+/// Parses a record id such as `"#12:3"`. `at` is the offset after the `#`.
 fn parse_rid(body: &[u8], at: usize) -> RidToken {
     let Some((cluster, colon)) = parse_digits(body, at) else {
         return RidToken::Other;
@@ -171,8 +174,8 @@ fn has_escaped_rid(body: &[u8]) -> bool {
 
 /// Returns the indexes of the records that may contain a link without a type.
 ///
-/// These are `records` of this `kind` with a text like a record id in a field that has no link type
-/// in `@fieldTypes`.
+/// These are the `records` of this `kind` in which a field contains a string that looks like a
+/// record id, but has no link type in `@fieldTypes`.
 #[pyfunction]
 pub fn maybe_untyped_links(records: &Bound<'_, PyList>, kind: i32) -> PyResult<Vec<usize>> {
     let mut indexes = Vec::new();
@@ -190,15 +193,16 @@ pub fn maybe_untyped_links(records: &Bound<'_, PyList>, kind: i32) -> PyResult<V
     Ok(indexes)
 }
 
-/// Whether a text may contain a record id.
+/// Whether a piece of JSON may contain a record id.
 fn has_rid(text: &[u8]) -> bool {
     let begins = |at: usize| matches!(text.get(at + 1), Some(b'-' | b'0'..=b'9'));
     memmem::find_iter(text, b"\"#").any(|at| begins(at + 1)) || has_escaped_rid(text)
 }
 
-/// Whether each field that may contain a record id has a link type. None: only the slower check can
-/// tell.
+/// Whether every top-level field that may contain a record id has a link type in `@fieldTypes`.
+/// Returns None if the body cannot be parsed here, or if a field name contains escapes.
 fn are_links_typed(body: &[u8]) -> Option<bool> {
+    // Collect the names of the fields with record ids, and the value of `@fieldTypes`.
     let mut link_fields = Vec::new();
     let mut types: &[u8] = b"";
     let mut at = skip_byte(body, 0, b'{')?;
@@ -221,7 +225,8 @@ fn are_links_typed(body: &[u8]) -> Option<bool> {
         }
         at = skip_byte(body, at, b',')?;
     }
-    // The last entry of a field counts.
+
+    // Look up the type code of each such field. Read backwards, because a field's last entry wins.
     let entries = types
         .rsplit(|byte| *byte == b',')
         .filter_map(|entry| match entry {

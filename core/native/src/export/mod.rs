@@ -1,8 +1,7 @@
-//! Reads the records of an OrientDB export from its bytes.
+//! Parses the records of an OrientDB export file. The `texts` module writes them.
 //!
-//! This is the fast way for records in the form that engines write. All other records, including
-//! damaged ones, are left to the slower Python code. Both ways return the same result. The module
-//! `texts` does the reverse.
+//! This is the fast path for records in the form that OrientDB itself writes. All other records,
+//! including damaged ones, are left to the slower Python parser. Both paths return the same result.
 
 mod dates;
 mod document;
@@ -19,7 +18,7 @@ use document::{Document, RecordReader};
 pub use links::{maybe_untyped_links, KnownRecords};
 pub use texts::RecordTexts;
 
-/// The result of one call: the records up to a position, and counts of irregularities.
+/// The records that one call parsed, and the parser state after the last of them.
 #[derive(Default)]
 struct RecordBatch {
     records: Vec<Document>,
@@ -29,34 +28,33 @@ struct RecordBatch {
     separated: bool,
 }
 
-/// Reads records from `data`, starting after the opening bracket of the list or after another
-/// record.
+/// Parses a batch of records from the record list of an export. `data` is a chunk of the file.
 ///
 /// Args:
-/// * `at`: where to start.
+/// * `at`: the start offset, after the list's opening bracket or after another record.
 /// * `base`: the offset of `data[0]` in the file.
 /// * `separated`: whether a comma or the bracket is directly before `at`.
-/// * `most`: the maximum number of records.
+/// * `max_records`: the maximum number of records.
 /// * `kind`: the kind to put into the rows.
 ///
-/// Returns rows (cluster, position, version, kind, body, byte, flat), the position where it
-/// stopped, and whether a comma is directly before that position.
+/// Returns rows of (cluster, position, version, kind, body, file offset, flat), the offset where
+/// parsing stopped, and the value of `separated` at that offset.
 ///
-/// It stops at the end of the list, at a record that is incomplete in `data`, and at everything
-/// that is not a document in the form that engines write.
+/// Parsing stops at the end of the list, at a record that is cut off by the end of `data`, and at
+/// anything other than a document in the form that OrientDB writes.
 #[pyfunction]
-#[pyo3(signature = (data, at, base, separated, most, kind))]
+#[pyo3(signature = (data, at, base, separated, max_records, kind))]
 pub fn cut_records<'py>(
     py: Python<'py>,
     data: &Bound<'py, PyBytes>,
     at: usize,
     base: u64,
     separated: bool,
-    most: usize,
+    max_records: usize,
     kind: &Bound<'py, PyAny>,
 ) -> PyResult<Bound<'py, PyTuple>> {
     let bytes = data.as_bytes();
-    let batch = py.detach(|| read_batch(bytes, at, separated, most));
+    let batch = py.detach(|| read_batch(bytes, at, separated, max_records));
     let flat = false.into_pyobject(py)?;
     let rows = PyList::empty(py);
     let mut start = 0;
@@ -81,13 +79,15 @@ pub fn cut_records<'py>(
     (rows, batch.at, batch.separated).into_pyobject(py)
 }
 
-fn read_batch(data: &[u8], at: usize, separated: bool, most: usize) -> RecordBatch {
+/// Parses up to `max_records` comma-separated records from offset `at`, and stops before the first one that
+/// the fast path cannot handle. `separated` is true if the first record needs no comma before it.
+fn read_batch(data: &[u8], at: usize, separated: bool, max_records: usize) -> RecordBatch {
     let mut batch = RecordBatch {
         at,
         separated,
         ..RecordBatch::default()
     };
-    while batch.records.len() < most {
+    while batch.records.len() < max_records {
         let mut separated = batch.separated;
         let mut offset = batch.at;
         while let Some(byte) = data.get(offset) {
@@ -101,6 +101,7 @@ fn read_batch(data: &[u8], at: usize, separated: bool, most: usize) -> RecordBat
         if data.get(offset) != Some(&b'{') || !separated {
             break;
         }
+
         let bodies_length = batch.bodies.len();
         let mut reader = RecordReader::new(data, offset, &mut batch.bodies);
         let Some(document) = reader.read_record() else {

@@ -1,7 +1,7 @@
-//! Writes the records of a scan response in the form of an export.
+//! Formats the records of a scan response for an OrientDB export file.
 //!
-//! This is the fast way for plain documents. All other records are left to the slower Python code
-//! in core/quiesce_core/orientdb/export_text.py. Both ways write the same text.
+//! This is the fast path for ordinary documents. All other records are left to the slower Python
+//! code in core/quiesce_core/orientdb/export_text.py. Both paths produce the same output.
 
 use memchr::memchr_iter;
 use prost::DecodeError;
@@ -23,8 +23,8 @@ type Counts = Vec<(u64, usize)>;
 /// Args:
 /// * `separator`: the text before each record.
 /// * `special_ids`: ids of records that are always left to `fallback`.
-/// * `wanted`: the record clusters to write. None: all.
-/// * `moved`: record clusters with another id in the file, as (id, id in the file).
+/// * `wanted`: the record clusters to write, or None for all.
+/// * `moved`: the record clusters that are renumbered in the file, as (id, exported id).
 /// * `fallback(cluster, position, version, kind, body)`: returns the text of a record, or None to
 ///   leave it out.
 #[pyclass(frozen)]
@@ -59,7 +59,7 @@ impl RecordTexts {
     /// Converts an encoded ScanResponse. Returns its log index, the text of its records, and
     /// [(cluster, records)] with the number of consecutive records in each record cluster.
     ///
-    /// Raises ValueError: the message is not a ScanResponse.
+    /// Raises ValueError if the message is not a ScanResponse.
     fn format_scan<'py>(
         &self,
         py: Python<'py>,
@@ -82,7 +82,8 @@ impl RecordTexts {
 }
 
 impl RecordTexts {
-    /// Appends the text of a record. Returns false if the record is left out.
+    /// Appends the separator and a record in export format, using the Python `fallback` if the fast
+    /// path cannot handle the record. Returns false if the record is omitted from the export.
     fn push(&self, py: Python<'_>, record: &Record<'_>, out: &mut Vec<u8>) -> PyResult<bool> {
         let is_special = self
             .special_ids
@@ -91,6 +92,7 @@ impl RecordTexts {
         if !is_special && self.wanted.as_ref().is_some_and(unwanted) {
             return Ok(false);
         }
+
         let start = out.len();
         out.extend_from_slice(&self.separator);
         if !is_special && record.kind == DOCUMENT {
@@ -99,6 +101,7 @@ impl RecordTexts {
             }
             out.truncate(start + self.separator.len());
         }
+
         let text = self.fallback.bind(py).call1((
             record.cluster,
             record.position,
@@ -114,39 +117,41 @@ impl RecordTexts {
         Ok(true)
     }
 
-    /// Appends the text of a plain document. Returns None if the slower way is needed. In that
-    /// case, `out` may have grown.
+    /// Appends a document in export format: `@type`, `@rid` and `@version`, then its fields as ASCII.
+    ///
+    /// Returns None if the record needs the Python fallback. `out` may then hold partial output.
     fn push_document(&self, record: &Record<'_>, out: &mut Vec<u8>) -> Option<()> {
         let (b'{', fields) = record.body.split_first()? else {
             return None;
         };
-        // Quiesce did not write this body, so there may be white space in other places, too.
+        // Such a body was not encoded by Quiesce, so it may contain white space elsewhere too.
         if fields.first() == Some(&b' ') || fields.last() != Some(&b'}') {
             return None;
         }
         if reserved_key_error(record.body).is_some() {
             return None;
         }
+
         let moved = self.moved.iter().find(|(id, _)| *id == record.cluster);
+        let exported_cluster = moved.map_or(record.cluster, |(_, exported_id)| *exported_id);
         out.extend_from_slice(b"{\"@type\":\"d\",\"@rid\":\"#");
-        push_number(
-            moved.map_or(record.cluster, |(_, exported_id)| *exported_id),
-            out,
-        );
+        push_number(exported_cluster, out);
         out.push(b':');
         push_number(record.position, out);
         out.extend_from_slice(b"\",\"@version\":");
         push_number(record.version, out);
+        // `fields` includes the closing brace.
         if fields.len() > 1 {
             out.push(b',');
         }
+
         let start = out.len();
         push_ascii(fields, out)?;
         let text = out.get(start..)?;
         (!may_abort_import(text) && !self.may_link_to_moved(text)).then_some(())
     }
 
-    /// Whether a text may contain a link into a record cluster that has another id in the file.
+    /// Whether the JSON may contain a link into a record cluster that is renumbered in the file.
     fn may_link_to_moved(&self, text: &[u8]) -> bool {
         if self.moved.is_empty() {
             return false;
@@ -162,17 +167,17 @@ impl RecordTexts {
     }
 }
 
-/// Whether a text may contain a value that ends OrientDB's import: see
-/// core/quiesce_core/orientdb/json_text.py.
+/// Whether the JSON may contain a byte below -99 or an empty binary, either of which can abort
+/// OrientDB's import. See core/quiesce_core/orientdb/json_text.py.
 fn may_abort_import(text: &[u8]) -> bool {
-    let coded = memchr_iter(b'=', text).any(|at| text.get(at + 1) == Some(&b'b'));
-    let suspect = |at: usize| {
+    let has_byte_field = memchr_iter(b'=', text).any(|at| text.get(at + 1) == Some(&b'b'));
+    let precedes_unsafe_value = |at: usize| {
         matches!(
             text.get(at + 1..).unwrap_or_default(),
             [b'"', b'"', ..] | [b'-', b'1', b'0'..=b'2', b'0'..=b'9', b',' | b'}', ..]
         )
     };
-    coded && memchr_iter(b':', text).any(suspect)
+    has_byte_field && memchr_iter(b':', text).any(precedes_unsafe_value)
 }
 
 fn push_number(number: u64, out: &mut Vec<u8>) {

@@ -1,4 +1,5 @@
-//! Turns changes of fields into splices, so that all other bytes of a body stay as they are.
+//! Edits the fields of a record body through splices, which replace byte ranges. All other bytes of
+//! the body stay unchanged.
 
 use std::ops::Range;
 
@@ -40,7 +41,7 @@ impl<'edit> Editor<'edit> {
         }
     }
 
-    /// Replaces a range of the body. The ranges of one editor must not overlap.
+    /// Replaces a byte range of the body. Ranges must not overlap.
     pub fn replace(&mut self, span: Range<usize>, inserted: Vec<u8>) {
         match self.splices.last_mut() {
             Some(last) if (last.offset + last.removed_size) as usize == span.start => {
@@ -89,17 +90,20 @@ impl<'edit> Editor<'edit> {
         self.splices
     }
 
+    /// Rewrites `@fieldTypes`: keeps the entries of other fields, and appends those in `new_types`.
     fn write_types(&mut self) {
         let types = self.outline.types.as_ref();
-        let mut names: Vec<_> = self.new_types.iter().map(|(name, _)| *name).collect();
-        names.sort_unstable();
+        let mut retyped_names: Vec<_> = self.new_types.iter().map(|(name, _)| *name).collect();
+        retyped_names.sort_unstable();
+
         let mut entries = String::with_capacity(USUAL_INSERTED_BYTES);
         for entry in types.iter().flat_map(|types| types.entries.split(',')) {
             // An entry is `name=code` or `name==shape`.
-            let parts = entry.rsplit_once('=');
-            if parts
-                .is_some_and(|(name, _)| names.binary_search(&name.trim_end_matches('=')).is_err())
-            {
+            let Some((name, _)) = entry.rsplit_once('=') else {
+                continue;
+            };
+            let name = name.trim_end_matches('=');
+            if retyped_names.binary_search(&name).is_err() {
                 entries.extend([entry, ","]);
             }
         }
@@ -107,7 +111,9 @@ impl<'edit> Editor<'edit> {
             entries.push_str(name);
             entries.extend(['=', char::from(*code), ',']);
         }
+        // Remove the trailing comma.
         entries.pop();
+
         let mut json = Vec::with_capacity(entries.len() + 2);
         push_string(&entries, &mut json);
         match types {
@@ -135,7 +141,7 @@ impl<'edit> Editor<'edit> {
     }
 }
 
-/// Returns `header`, followed by the body with the splices applied.
+/// Returns `header`, followed by the body with the splices applied. They must be sorted by offset.
 pub fn apply_splices<'py>(
     py: Python<'py>,
     header: &[u8],

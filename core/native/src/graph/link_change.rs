@@ -28,7 +28,7 @@ struct FieldLinks {
     removed: Vec<String>,
 }
 
-/// What one write does to the links of one vertex.
+/// The links that one write adds to and removes from one vertex.
 #[derive(Default)]
 pub struct LinkEdits<'name> {
     /// The fields that get links, in the order of their first link.
@@ -47,8 +47,8 @@ impl<'name> LinkEdits<'name> {
         links.push(link.format());
     }
 
-    /// Removes a link from all fields of a direction, because the class of the edge may have been
-    /// renamed, and old versions of OrientDB named the fields after labels.
+    /// Removes a link from all `out_*` or all `in_*` fields. The exact field is unknown, because the
+    /// edge class may have been renamed, and old OrientDB versions named the fields after labels.
     pub fn remove(&mut self, direction: &str, link: Link) {
         match direction {
             "out" => self.removed_out.insert(link),
@@ -56,7 +56,11 @@ impl<'name> LinkEdits<'name> {
         };
     }
 
-    /// Returns the change, or the name of a field that needs a link but holds another value.
+    /// Applies the edits to the edge fields of a vertex, and creates missing fields.
+    ///
+    /// Returns the links added to and removed from each field, with the splices that produce the new
+    /// body. `get_declared_type` returns the type code that the schema declares for a field. The
+    /// error is the name of a field that should receive a link but contains something else.
     pub fn build_change(
         mut self,
         vertex: &Outline<'_>,
@@ -69,7 +73,8 @@ impl<'name> LinkEdits<'name> {
             .iter()
             .map(|field| (&*field.name, Some(field)));
         let new_names = self.names.iter().filter(|name| vertex.get(name).is_none());
-        for (name, field) in stored_fields.chain(new_names.map(|name| (*name, None))) {
+        let new_fields = new_names.map(|name| (*name, None));
+        for (name, field) in stored_fields.chain(new_fields) {
             let added = self
                 .added
                 .get_mut(name)
@@ -84,10 +89,13 @@ impl<'name> LinkEdits<'name> {
             if added.is_empty() && (unwanted.is_empty() || !holds_links) {
                 continue;
             }
+
             let removed = match field {
+                // A collection of links is edited in place.
                 Some(field) if holds_links && field.is_array() => {
                     edit_array(&mut editor, field, &added, unwanted)
                 }
+                // A single link is rewritten, because it may have to become a collection.
                 Some(field) if holds_links => {
                     let (removed, kept): (Vec<_>, Vec<_>) =
                         field.links().partition(|link| unwanted.contains(link));
@@ -97,9 +105,11 @@ impl<'name> LinkEdits<'name> {
                     }
                     removed
                 }
+                // Other data is never overwritten.
                 Some(field) if field.text != b"null" && !field.is_empty_array() => {
                     return Err(name.to_owned());
                 }
+                // The field is missing, null or an empty array.
                 _ => {
                     let code = get_declared_type(name).or(field.and_then(infer_collection_type));
                     write_field(&mut editor, name, &added, code);
@@ -130,7 +140,8 @@ fn infer_collection_type(field: &Field<'_>) -> Option<u8> {
     })
 }
 
-/// Removes the unwanted links from an array, and appends others. Returns the removed links.
+/// Removes the `unwanted` links from a JSON array field, and appends the `added` ones. Returns the
+/// links that were found and removed.
 fn edit_array(
     editor: &mut Editor<'_>,
     field: &Field<'_>,
@@ -138,6 +149,7 @@ fn edit_array(
     unwanted: &BTreeSet<Link>,
 ) -> Vec<Link> {
     let mut removed = Vec::new();
+    // Whether any existing item remains, so that the next item needs a comma before it.
     let mut has_items = !field.is_empty_array();
     if !unwanted.is_empty() {
         has_items = false;
@@ -147,6 +159,7 @@ fn edit_array(
             let end = field.offset + span.end;
             match Link::parse(&field.text[span]) {
                 Some(link) if unwanted.contains(&link) => {
+                    // The range includes the comma before the item.
                     editor.replace(previous_end..end, Vec::new());
                     removed.push(link);
                 }
@@ -161,6 +174,7 @@ fn edit_array(
             previous_end = end;
         }
     }
+
     if !added.is_empty() {
         let separator = if has_items { "," } else { "" };
         let bracket = field.span().end - 1;
@@ -169,7 +183,7 @@ fn edit_array(
     removed
 }
 
-/// Writes a whole field. Without a type, it becomes a bag.
+/// Replaces or creates a field with these links. Without a type `code`, it becomes a link bag.
 fn write_field<'edit>(
     editor: &mut Editor<'edit>,
     name: &'edit str,
@@ -179,7 +193,7 @@ fn write_field<'edit>(
     let (json, code) = match (code, links.len()) {
         (Some(LINK), 0) => ("null".to_owned(), LINK),
         (Some(LINK), 1) => (quote_links("", links, ""), LINK),
-        // The check of the constraints refuses a second link in a property of type LINK.
+        // A second link in a LINK property is rejected later, by the constraint check.
         (Some(LINK) | None, _) => (quote_links("[", links, "]"), LINK_BAG),
         (Some(code), _) => (quote_links("[", links, "]"), code),
     };

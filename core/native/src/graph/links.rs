@@ -1,4 +1,4 @@
-//! Record ids in the JSON of a document, and in the packed form that the store uses.
+//! Converts record ids between their JSON form and the packed binary form that the store uses.
 
 use std::ops::Range;
 
@@ -24,7 +24,8 @@ impl Link {
     /// Parses a JSON value such as `"#12:3"`.
     pub fn parse(json: &[u8]) -> Option<Self> {
         let unquoted = json.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
-        // Links hardly ever have escapes, and the deletion of an edge parses all links of a vertex.
+        // Try without unescaping first: escapes are rare, and deleting an edge parses all links of
+        // a vertex.
         Self::parse_text(unquoted).or_else(|| Self::parse_text(decode_string(json)?.as_bytes()))
     }
 
@@ -56,7 +57,7 @@ impl Link {
         packed
     }
 
-    /// Returns a text such as `#12:3`.
+    /// Returns a string such as `#12:3`.
     pub fn format(&self) -> String {
         self.format_between("")
     }
@@ -88,7 +89,7 @@ fn push_digits(number: u64, text: &mut String) {
     text.push(char::from(b'0' + (number % 10) as u8));
 }
 
-/// Accepts the same digits as the class RID of the client.
+/// Parses a signed number. Accepts the same input as the client's `RID` class.
 fn parse_number(text: &[u8], max_digits: usize) -> Option<i64> {
     let (sign, digits) = text
         .strip_prefix(b"-")
@@ -104,7 +105,7 @@ fn parse_number(text: &[u8], max_digits: usize) -> Option<i64> {
     Some(sign * i64::try_from(magnitude).ok()?)
 }
 
-/// Returns the span of each item of a JSON array. Any other value is its own single item.
+/// Yields the byte range of each item of a JSON array. Any other value is treated as a single item.
 pub fn iterate_items(json: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
     let mut next = Some(usize::from(json.starts_with(b"[")));
     std::iter::from_fn(move || {

@@ -1,7 +1,10 @@
 //! Reads and edits the links in the bodies of vertices and edges; docs/formats/record.md, "Graphs".
 //!
-//! nodes/quiesce_node/state/writes/graph.py decides which records change. All replicas must store the same bytes,
-//! so another result of these functions needs a new cluster level.
+//! An edge references its two vertices, its ends, in the fields `out` and `in`. A vertex lists its
+//! edges in edge fields such as `out_Knows`.
+//!
+//! nodes/quiesce_node/state/writes/graph.py decides which records change. All replicas must store
+//! the same bytes, so any change to the output of these functions requires a new cluster level.
 //!
 //! Record ids are packed as in index entries. Each function raises UneditableBody if it cannot
 //! read a body.
@@ -24,7 +27,7 @@ use links::Link;
 use outline::{Field, Outline, LINK, LINK_BAG, MAX_FIELDS};
 
 type Bytes<'py> = Bound<'py, PyBytes>;
-/// The vertices `out` and `in` of an edge. None: the field is missing, or is not a record id.
+/// The `out` and `in` vertices of an edge. An end is None if it is missing or not a record id.
 type Ends<'py> = (Option<Bytes<'py>>, Option<Bytes<'py>>);
 
 pyo3::create_exception!(
@@ -55,8 +58,8 @@ pub fn read_edge_ends<'py>(py: Python<'py>, body: &[u8]) -> PyResult<Ends<'py>> 
     Ok((read_end(py, &edge, "out"), read_end(py, &edge, "in")))
 }
 
-/// Returns the body of an edge in which both ends have the type LINK, and the ends. An end that the
-/// body omits is taken from `defaults`.
+/// Fills in a missing `out` or `in` field of an edge from `defaults`, and sets the type of both
+/// fields to LINK. Returns the new body, and the packed ids of the two vertices.
 #[pyfunction]
 pub fn complete_edge<'py>(
     body: &Bytes<'py>,
@@ -86,7 +89,7 @@ pub fn complete_edge<'py>(
 
 /// Returns the name of an edge field that is not empty, or None if the vertex has no edges.
 ///
-/// `names_edge_class` tells whether the name of a field ends with the name of an edge class.
+/// `names_edge_class(field name)` returns whether the name ends with the name of an edge class.
 #[pyfunction]
 pub fn find_used_edge_field(
     body: &[u8],
@@ -100,9 +103,12 @@ pub fn find_used_edge_field(
     Ok(None)
 }
 
-/// Returns the new body of a vertex with the edge fields of its stored body.
+/// Preserves the edges of a vertex when a client replaces its body.
 ///
-/// Raises EdgeFieldConflict: an edge field of the new body has other links than the stored one.
+/// Returns `body` plus the edge fields of `stored_body` that the client omitted.
+/// `names_edge_class(field name)` returns whether the name ends with the name of an edge class.
+///
+/// Raises EdgeFieldConflict if the new body changes the links in an edge field.
 #[pyfunction]
 pub fn keep_edge_fields<'py>(
     body: &Bytes<'py>,
@@ -111,6 +117,8 @@ pub fn keep_edge_fields<'py>(
 ) -> PyResult<Bytes<'py>> {
     let vertex = parse_vertex(body.as_bytes())?;
     let stored_vertex = parse_vertex(stored_body)?;
+
+    // The new body must not introduce links.
     for field in &vertex.fields {
         if is_edge_field(field, names_edge_class)? && field.links().next().is_some() {
             let stored = stored_vertex.get(&field.name);
@@ -119,6 +127,8 @@ pub fn keep_edge_fields<'py>(
             }
         }
     }
+
+    // It must not drop links either, but it may omit an entire field.
     let mut editor = Editor::new(&vertex);
     for stored in &stored_vertex.fields {
         if !is_edge_field(stored, names_edge_class)? {
@@ -131,7 +141,7 @@ pub fn keep_edge_fields<'py>(
                 }
             }
             Some(field) if is_edge_field(field, names_edge_class)? => {}
-            // The field is omitted, or has lost its type on the way through plain JSON.
+            // The field was omitted, or lost its type in a round trip through plain JSON.
             _ => {
                 editor.set_value(&stored.name, stored.text);
                 editor.set_type(&stored.name, stored.type_code.unwrap_or(LINK_BAG));
@@ -145,10 +155,10 @@ pub fn keep_edge_fields<'py>(
 #[pyclass]
 #[derive(Default)]
 pub struct LinkTable {
-    /// Vertex, link and field name. The value is a sequence number, because bags keep their order.
+    /// Maps (vertex, link, field name) to a sequence number, because bags keep insertion order.
     added: BTreeMap<(Link, Link, String), usize>,
     next_sequence: usize,
-    /// Vertex, link and direction.
+    /// (vertex, link, direction).
     removed: BTreeSet<(Link, Link, String)>,
 }
 
@@ -159,7 +169,7 @@ impl LinkTable {
         Self::default()
     }
 
-    /// Notes a new link in a field of a vertex, unless it is noted already.
+    /// Queues a new link for a field of a vertex, unless it is already queued.
     fn add(&mut self, vertex: &Bytes<'_>, name: String, link: &Bytes<'_>) -> PyResult<()> {
         let key = (unpack_link(vertex)?, unpack_link(link)?, name);
         self.added.entry(key).or_insert(self.next_sequence);
@@ -167,7 +177,7 @@ impl LinkTable {
         Ok(())
     }
 
-    /// Notes the link from one end of an edge. Raises InvalidEnd.
+    /// Queues the link from one vertex to its edge. Raises InvalidEnd if `vertex` is None.
     fn add_end(
         &mut self,
         vertex: Option<Bytes<'_>>,
@@ -180,8 +190,12 @@ impl LinkTable {
         self.add(&vertex, name, edge)
     }
 
-    /// Notes the links from both ends of a new edge, and returns its completed body. `names` are the
-    /// fields that list it. Raises InvalidEnd.
+    /// Queues the links from both vertices to a new edge. Returns its body with `out` and `in` set.
+    ///
+    /// `keyed_ends` are the vertices that the client specified by index key, if any. `names` are the
+    /// vertex fields that will list the edge. Both pairs are in the order (out, in).
+    ///
+    /// Raises InvalidEnd if a vertex is missing, or if its key and the body disagree.
     fn add_edge<'py>(
         &mut self,
         edge: &Bytes<'py>,
@@ -212,22 +226,22 @@ impl LinkTable {
         Ok(())
     }
 
-    /// Notes that a vertex loses a stored link in a direction, "out" or "in".
+    /// Queues the removal of a stored link from a vertex. `direction` is "out" or "in".
     fn remove(&mut self, vertex: &Bytes<'_>, direction: String, link: &Bytes<'_>) -> PyResult<()> {
         self.removed
             .insert((unpack_link(vertex)?, unpack_link(link)?, direction));
         Ok(())
     }
 
-    /// Returns the vertices that have notes, sorted and grouped by record cluster. Each id follows
-    /// `key_prefix`, which makes it a key of the store.
+    /// Returns the store keys of the vertices with queued changes, sorted and grouped by record
+    /// cluster. A key is `key_prefix` followed by the packed record id.
     fn list_vertex_keys<'py>(
         &self,
         py: Python<'py>,
         key_prefix: &[u8],
     ) -> BTreeMap<i64, Vec<Bytes<'py>>> {
-        let notes = self.added.keys().chain(&self.removed);
-        let vertices: BTreeSet<_> = notes.map(|(vertex, _, _)| *vertex).collect();
+        let changes = self.added.keys().chain(&self.removed);
+        let vertices: BTreeSet<_> = changes.map(|(vertex, _, _)| *vertex).collect();
         let mut clusters = BTreeMap::<_, Vec<_>>::new();
         for vertex in vertices {
             let key = PyBytes::new(py, &[key_prefix, &vertex.pack()].concat());
@@ -242,15 +256,15 @@ impl LinkTable {
         Ok(added.first().map(|(_, name, _)| *name))
     }
 
-    /// Removes and then adds the links of a vertex. Returns its new value for the store and the
-    /// encoded `LinkChange`, or None if nothing changes.
+    /// Applies the queued link removals, then the additions, to one vertex. Returns its new stored
+    /// value and the encoded `LinkChange`, or None if nothing changes.
     ///
     /// Args:
-    /// * `value`: the value of the vertex in the store.
-    /// * `header`: replaces the header of the value. This saves two copies of a large body.
+    /// * `value`: the vertex's current stored value, which consists of a header and the body.
+    /// * `header`: the header of the new value. Writing it here saves two copies of a large body.
     /// * `declared_types`: the type codes of the properties that hold links, by name.
     ///
-    /// Raises EdgeFieldConflict: a field that gets a link holds another value.
+    /// Raises EdgeFieldConflict if a field that should receive a link contains something else.
     fn edit_vertex<'py>(
         &self,
         vertex: &Bytes<'py>,
@@ -261,6 +275,7 @@ impl LinkTable {
         let py = vertex.py();
         let vertex = unpack_link(vertex)?;
         let outline = parse_vertex(value.get(header.len()..).unwrap_or_default())?;
+
         let mut edits = LinkEdits::default();
         for (_, name, link) in self.list_added(vertex) {
             edits.add(name, link);
@@ -269,6 +284,7 @@ impl LinkTable {
         for (_, link, direction) in removed.take_while(|(owner, _, _)| *owner == vertex) {
             edits.remove(direction, *link);
         }
+
         let get_declared_type = |name: &str| {
             if declared_types.is_empty() {
                 return None;
@@ -287,7 +303,7 @@ impl LinkTable {
 }
 
 impl LinkTable {
-    /// Returns sequence number, field name and link of the new links of a vertex, in order.
+    /// Returns (sequence number, field name, link) for each new link of a vertex, in order.
     fn list_added(&self, vertex: Link) -> Vec<(usize, &str, Link)> {
         let mut links: Vec<_> = self
             .added
@@ -326,13 +342,13 @@ fn is_edge_field(field: &Field<'_>, names_edge_class: &Bound<'_, PyAny>) -> PyRe
     if !field.holds_links() {
         return Ok(false);
     }
-    Ok(
-        field.type_code == Some(LINK_BAG)
-            || names_edge_class.call1((&*field.name,))?.is_truthy()?,
-    )
+    if field.type_code == Some(LINK_BAG) {
+        return Ok(true);
+    }
+    names_edge_class.call1((&*field.name,))?.is_truthy()
 }
 
-/// The order does not count, because clients do not keep the order of a set.
+/// Compares the links of two fields in any order, because clients do not preserve the order of a set.
 fn has_same_links(field: &Field<'_>, stored: &Field<'_>) -> bool {
     let sort_links = |field: &Field<'_>| {
         let mut links: Vec<_> = field.links().collect();
@@ -353,5 +369,5 @@ fn build_body<'py>(body: &Bytes<'py>, editor: Editor<'_>) -> PyResult<Bytes<'py>
 
 fn unpack_link(packed: &Bytes<'_>) -> PyResult<Link> {
     Link::unpack(packed.as_bytes())
-        .ok_or_else(|| PyValueError::new_err("a record id is not packed"))
+        .ok_or_else(|| PyValueError::new_err("a packed record id has an invalid length"))
 }

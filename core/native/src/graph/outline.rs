@@ -16,7 +16,7 @@ pub const LINK_LIST: u8 = b'z';
 pub const LINK_SET: u8 = b'n';
 pub const EMBEDDED_SET: u8 = b'e';
 
-/// Bounds the work of a single operation, which no budget limits. It allows 5,000 edge classes.
+/// Bounds the work of a single operation, which no budget covers. Enough for 5,000 edge classes.
 pub const MAX_FIELDS: usize = 10_000;
 /// Most documents have only a few selected fields, and comparing names is faster than hashing them.
 const UNINDEXED_FIELDS: usize = 4;
@@ -75,9 +75,10 @@ pub struct FieldTypes<'body> {
     pub value_span: Range<usize>,
 }
 
+/// A partially parsed document: the locations of the fields that the caller selected by name.
 pub struct Outline<'body> {
     pub body: &'body [u8],
-    /// The selected fields in order. If a name is repeated, its last value counts, as for clients.
+    /// The selected fields in order. If a name is repeated, the last value wins, as in clients.
     pub fields: Vec<Field<'body>>,
     pub types: Option<FieldTypes<'body>>,
     /// The offset after the last value, or after the opening brace if the document is empty.
@@ -126,7 +127,8 @@ impl<'body> Outline<'body> {
         self.fields.push(field);
     }
 
-    /// Returns the offset after the value of the field.
+    /// Parses the field at `name_offset`, and records it if it is `@fieldTypes` or is selected.
+    /// Returns the offset after its value, or None for invalid JSON or too many selected fields.
     fn parse_field(&mut self, name_offset: usize, is_selected: fn(&str) -> bool) -> Option<usize> {
         let body = self.body;
         let name_end = skip_string(body, name_offset)?;
@@ -167,8 +169,8 @@ impl<'body> Outline<'body> {
 
 /// Skips an array such as `["#1:2","#1:3"]`. Returns None for any other value.
 ///
-/// A popular vertex consists almost entirely of such an array, and each new edge must find its end.
-/// These loops have no branches, so they use vector instructions, unlike a parser.
+/// A vertex with many edges consists almost entirely of such an array, and each new edge must find
+/// its end. Unlike a parser, these loops are branch-free, so the compiler can vectorize them.
 fn skip_compact_link_array(body: &[u8], at: usize) -> Option<usize> {
     if !body.get(at..)?.starts_with(b"[\"#") {
         return None;

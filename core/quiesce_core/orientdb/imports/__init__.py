@@ -1,1 +1,1 @@
-"""Imports an export file into a cluster: plans, checks, then writes. Start with importer.py."""
+"""Imports an OrientDB export into a cluster in three steps: plan, check and write. Start with importer.py."""

@@ -1,6 +1,7 @@
-"""Check the records of an export before the import writes anything, and find all that cannot be imported.
+"""Finds all records of an export that cannot be imported, before the import writes anything.
 
-Duplicate keys in unique indexes need 8 bytes of memory for each key.
+A record cannot be imported if it is invalid, or if it duplicates a key in a unique index. Duplicate detection keeps
+only a hash of each key in memory (8 bytes), and rereads the file to identify the records if any hash occurs twice.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_
 if TYPE_CHECKING:
     from quiesce.client import AsyncClient
 
-# The hashes are split into parts. Only one part at a time is loaded into a set, to save memory.
+# Key hashes are partitioned to save memory: only one partition at a time is loaded into a set. A power of two.
 _HASH_PARTITIONS = 64
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 
@@ -41,31 +42,32 @@ Rid = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class KeyConflict:
-    """A key of a unique index that two records have."""
+    """Two records with the same key in a unique index."""
 
     index: str
-    # The key as JSON, for output.
+    # The key as JSON, for display.
     key: str
-    # `rid` already has the key: a record of the file, or of the database to merge into. `other` is another one of the
-    # file.
+    # The record that already holds the key.
     rid: str
+    # The record in the file that duplicates the key.
     other: str
-    # The byte offset of `other` in the unpacked file.
+    # The byte offset of `other` in the uncompressed file.
     byte: int
+    # Whether `rid` is in the target database of a merge, rather than in the file.
     in_database: bool = False
 
     @property
     def holder(self) -> str:
-        """The record that has the key, as text for messages."""
-        return f"{self.rid} of the database" if self.in_database else self.rid
+        """The record that already holds the key, formatted for messages."""
+        return f"{self.rid} in the database" if self.in_database else self.rid
 
     def __str__(self) -> str:
-        return f"index {self.index}, key {self.key}: {self.holder} and {self.other} of the file"
+        return f"index {self.index}, key {self.key}: {self.holder} and {self.other} in the file"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterIndexes:
-    """The indexes of the records of one record cluster."""
+    """The indexes that cover one record cluster, and a reader for the indexed fields."""
 
     plans: tuple[IndexPlan, ...]
     read_fields: FieldReader
@@ -74,14 +76,14 @@ class ClusterIndexes:
 
 @dataclass(frozen=True, slots=True)
 class KeyLookup:
-    """A key that a record of the existing database may already have."""
+    """A key from the file that must be looked up in the target database of a merge, where it may already exist."""
 
     plan: IndexPlan
     entry: bytes
     record: ExportedRecord
 
     def decode_key_values(self, remap_rid: Callable[[str], str]) -> list[Any]:
-        """Return the values of the key, with the new ids of records, because the database contains these."""
+        """Return the key's values, with links translated to the record ids that the database uses."""
         values, _ = decode_key(self.plan.fields, self.entry[len(self.plan.prefix) :])
         return [
             remap_rid(value) if value and index_field.key_type == "LINK" else value
@@ -90,7 +92,7 @@ class KeyLookup:
 
 
 def _group_indexes_by_cluster(owners: Iterable[ClassDefinition], schema: Schema) -> dict[int, ClusterIndexes]:
-    """Return the indexes in `schema` for each record cluster of `owners`. Those without indexes are left out."""
+    """Map each record cluster of the `owners` classes to its indexes in `schema`, omitting unindexed ones."""
     indexes = (index for index in schema.definition.indexes if index.maintained)
     maintained = [(index, plan_index(0, _complete_index_definition(index, schema))) for index in indexes]
     by_cluster: dict[int, ClusterIndexes] = {}
@@ -99,15 +101,14 @@ def _group_indexes_by_cluster(owners: Iterable[ClassDefinition], schema: Schema)
         plans = tuple(plan for index, plan in maintained if to_lower_case(index.class_name) in names)
         if plans:
             fields = list(dict.fromkeys(name for plan in plans for name in plan.names))
-            cluster_indexes = ClusterIndexes(
-                plans, make_field_reader(fields), {name: position for position, name in enumerate(fields)}
-            )
+            field_positions = {name: position for position, name in enumerate(fields)}
+            cluster_indexes = ClusterIndexes(plans, make_field_reader(fields), field_positions)
             by_cluster |= dict.fromkeys(definition.cluster_ids, cluster_indexes)
     return by_cluster
 
 
 def _complete_index_definition(index: IndexDefinition, schema: Schema) -> IndexDefinition:
-    """Return an index definition completed like on the nodes."""
+    """Return a copy of an index definition with the same defaults that the nodes would fill in."""
     completed = IndexDefinition()
     completed.CopyFrom(index)
     for index_field in completed.fields:
@@ -116,30 +117,34 @@ def _complete_index_definition(index: IndexDefinition, schema: Schema) -> IndexD
 
 
 class DuplicateKeyFinder:
-    """Finds duplicate keys in two passes: `add_record_keys`, then `find_key_conflicts` if `duplicate_count` is not 0.
+    """Finds duplicate keys in unique indexes, in up to two passes over the file.
 
-    Args (of the constructor):
+    The first pass calls `add_record_keys`, which collects key hashes. If `duplicate_count` is then nonzero, a second
+    pass calls `find_key_conflicts` to identify the records.
+
+    Args:
         cluster_indexes: the indexes of each record cluster, by its id in the file.
-        existing_unique_indexes: names of the unique indexes of an existing database, which may already contain keys of
-            the file.
+        existing_unique_indexes: for a merge, the names of the target database's unique indexes, which may already
+            contain keys from the file.
     """
 
     def __init__(self, cluster_indexes: Mapping[int, ClusterIndexes], existing_unique_indexes: frozenset[str]) -> None:
         self._cluster_indexes = cluster_indexes
         self._existing_unique_indexes = existing_unique_indexes
-        # The hashes of all keys of an index, in _HASH_PARTITIONS parts.
+        # The hashes of all keys by index name, split into _HASH_PARTITIONS arrays.
         self._hashes: dict[str, list[array[int]]] = {}
+        # For the second pass: the first record that claimed each suspected duplicate key.
         self._key_owners: dict[bytes, Rid] = {}
 
     def extract_index_entries(self, record: ExportedRecord) -> list[tuple[IndexPlan, list[bytes]]]:
-        """Return the keys of a record, by index.
+        """Validate a record, and return each index that covers it together with the record's encoded keys.
 
         Raises:
-            InvalidDocument: the nodes would refuse the record.
+            InvalidDocument: the nodes would reject the record.
         """
         where = f"record {record.rid}"
         if len(record.body) > RECORD_BYTES:
-            detail = f"it has {len(record.body)} bytes, and the limit is {RECORD_BYTES} bytes"
+            detail = f"its size of {len(record.body)} bytes exceeds the limit of {RECORD_BYTES} bytes"
             raise InvalidDocument(where=where, detail=detail)
         if record.kind != _DOCUMENT:
             return []
@@ -147,36 +152,37 @@ class DuplicateKeyFinder:
         indexes = self._cluster_indexes.get(record.cluster)
         if indexes is None:
             return []
-        values = indexes.read_fields(record.body)[1]
+        _, values = indexes.read_fields(record.body)
         return [
             (plan, build_index_entries(plan, values, indexes.field_positions, b"", where)) for plan in indexes.plans
         ]
 
     def add_record_keys(self, record: ExportedRecord) -> list[KeyLookup]:
-        """Remember the keys of a record. Return those that the existing database may already contain.
+        """Store the hashes of a record's unique keys, and return the keys to look up in the target database.
 
         Raises:
-            InvalidDocument: the nodes would refuse the record.
+            InvalidDocument: the nodes would reject the record.
         """
         lookups = []
         for plan, entries in self.extract_index_entries(record):
             if not plan.unique or plan.replaces_duplicates:
                 continue
-            hashes = self._hashes.get(plan.name) or self._hashes.setdefault(
-                plan.name, [array("q") for _ in range(_HASH_PARTITIONS)]
-            )
+            partitions = self._hashes.get(plan.name)
+            if partitions is None:
+                partitions = [array("q") for _ in range(_HASH_PARTITIONS)]
+                self._hashes[plan.name] = partitions
             for entry in entries:
                 key_hash = hash(entry)
-                hashes[key_hash & _HASH_PARTITIONS - 1].append(key_hash)
+                partitions[key_hash & (_HASH_PARTITIONS - 1)].append(key_hash)
             if plan.name in self._existing_unique_indexes:
                 lookups += [KeyLookup(plan, entry, record) for entry in entries]
         return lookups
 
     @property
     def duplicate_count(self) -> int:
-        """The number of duplicate keys; a key of three records counts as two.
+        """The number of duplicate keys. A key shared by three records counts as two duplicates.
 
-        Different keys with the same hash are counted, too. The probability is about 1 in 2^60.
+        A hash collision between different keys is also counted, with a probability of about 1 in 2^60.
         """
         return sum(
             len(partition) - len(set(partition)) for partitions in self._hashes.values() for partition in partitions
@@ -197,9 +203,10 @@ class DuplicateKeyFinder:
     def find_key_conflicts(
         self, record: ExportedRecord, duplicate_hashes: Mapping[str, frozenset[int]]
     ) -> list[KeyConflict]:
-        """Return the keys of a record that an earlier record has. A record with such a key does not own any keys.
+        """Return a conflict for each unique key of `record` that an earlier record already holds.
 
-        Call this for all records in the order of the file. Raises InvalidDocument.
+        Call this for every record in file order. Only keys whose hash is in `duplicate_hashes` (by index name) are
+        tracked. A conflicting record claims none of its keys, because it will not be imported. Raises InvalidDocument.
         """
         claimed_keys: list[bytes] = []
         conflicts = []
@@ -209,40 +216,45 @@ class DuplicateKeyFinder:
             for entry in entries:
                 if hash(entry) not in hashes:
                     continue
-                holder = self._key_owners.get(plan.name.encode() + b"\0" + entry)
+                qualified_key = plan.name.encode() + b"\0" + entry
+                holder = self._key_owners.get(qualified_key)
                 if holder is None:
-                    claimed_keys.append(plan.name.encode() + b"\0" + entry)
-                else:
-                    conflicts.append(
-                        KeyConflict(
-                            plan.name, plan.format_entry_key(entry), format_rid(holder), record.rid, record.offset
-                        )
-                    )
+                    claimed_keys.append(qualified_key)
+                    continue
+                conflict = KeyConflict(
+                    index=plan.name,
+                    key=plan.format_entry_key(entry),
+                    rid=format_rid(holder),
+                    other=record.rid,
+                    byte=record.offset,
+                )
+                conflicts.append(conflict)
+
         if not conflicts:
             self._key_owners |= dict.fromkeys(claimed_keys, rid)
         return conflicts
 
 
 MAX_LISTED = 1_000
-# The answer contains the records that were found. They may be large, so ask for few keys at once.
+# A lookup returns the matching records, which may be large, so keep the batches small.
 _LOOKUP_BATCH_SIZE = min(1_000, GET_IDS)
 
 
 @dataclass(slots=True)
 class ImportFaults:
-    """The result of a check."""
+    """The problems that an `ImportCheck` found."""
 
-    # Duplicate keys in unique indexes: the first MAX_LISTED of them, and their number.
+    # The first MAX_LISTED duplicate keys in unique indexes, and the total count.
     conflicts: list[KeyConflict] = field(default_factory=list)
     conflict_count: int = 0
-    # Records that the nodes would refuse: the first MAX_LISTED of them, and their number.
+    # The first MAX_LISTED records that the nodes would reject, and the total count.
     invalid_records: list[SkippedRecord] = field(default_factory=list)
     invalid_count: int = 0
-    # Values that only OrientDB's import has problems with, by description. They never cause an error.
+    # Counts of values that only OrientDB's importer mishandles, by description. They never cause an error here.
     fragile_values: Counter[str] = field(default_factory=Counter)
 
     def build_error(self, file: Path) -> InvalidDocument | DuplicateKey | None:
-        """Return the error that stops the import, unless these records are skipped."""
+        """Return the error that fails the import unless bad records are skipped, or None if there are none."""
         if self.invalid_records:
             invalid = self.invalid_records[0]
             return reasons.unfit_record_in_export(
@@ -264,13 +276,13 @@ class ImportFaults:
 
 @dataclass(slots=True)
 class ImportCheck:
-    """Checks the records of a plan.
+    """Checks the records of a planned import, and collects the problems in `faults`.
 
-    Args (of the constructor):
+    Attributes:
         plan: the file, and the new ids of its records.
-        client, merge: for a merge, the cluster and the existing database, whose rules and keys apply too.
-        on_skip: called for each record that cannot be imported. The plan's survey excludes the record from then on.
-        on_progress: called with the part of the file that was read, 0 to 1.
+        client, merge: for a merge, the client and the target database, whose constraints and keys also apply.
+        on_skip: if set, records that cannot be imported are reported here and excluded from the plan's survey.
+        on_progress: called with the fraction of the file read so far, from 0 to 1.
     """
 
     plan: ImportPlan
@@ -282,12 +294,18 @@ class ImportCheck:
     _rejected_rids: set[Rid] = field(default_factory=set)
 
     async def run(self) -> RecordConverter:
-        """Check all records. Return the converter that converted them, with its counts."""
+        """Read the file, and add its invalid records and duplicate unique keys to `self.faults`.
+
+        For a merge, the keys are also looked up in the target database, in batches. Return the converter that
+        processed the records, because the import report needs its link and date statistics.
+        """
         converter = RecordConverter(self.plan, remap_links=False)
         survey = self.plan.survey
         merge = self.merge
-        cluster_indexes = _group_indexes_by_cluster(survey.classes, merge.schema if merge else survey.build_schema())
-        finder = DuplicateKeyFinder(cluster_indexes, merge.list_existing_unique_indexes() if merge else frozenset())
+        schema = merge.schema if merge else survey.build_schema()
+        existing_unique_indexes = merge.list_existing_unique_indexes() if merge else frozenset()
+        finder = DuplicateKeyFinder(_group_indexes_by_cluster(survey.classes, schema), existing_unique_indexes)
+
         lookups: list[KeyLookup] = []
         async for records in self._read_converted_records(converter):
             if self.plan.options.dry_run:
@@ -304,6 +322,8 @@ class ImportCheck:
                 await self._find_conflicts_in_database(lookups[:_LOOKUP_BATCH_SIZE])
                 del lookups[:_LOOKUP_BATCH_SIZE]
         await self._find_conflicts_in_database(lookups)
+
+        # The finder kept only hashes, so identifying the duplicates within the file takes a second pass.
         duplicate_count = finder.duplicate_count
         if duplicate_count:
             await self._find_conflicts_in_file(finder)
@@ -311,7 +331,7 @@ class ImportCheck:
         return await self._exclude_rejected_records(converter)
 
     async def _exclude_rejected_records(self, converter: RecordConverter) -> RecordConverter:
-        """Exclude the skipped records. Links to them are dangling now, so check all links again."""
+        """Exclude the skipped records, and recount the links with a new converter, because some now dangle."""
         if self.on_skip is None or not self._rejected_rids:
             return converter
         for rid in self._rejected_rids:
@@ -331,36 +351,43 @@ class ImportCheck:
                 await asyncio.sleep(0)
 
     async def _find_conflicts_in_database(self, lookups: list[KeyLookup]) -> None:
-        """Find keys that records of the existing database already have."""
+        """For a merge, report a conflict for each key in `lookups` that already exists in the target database."""
         if self.client is None or self.merge is None:
             return
         remap_rid = RecordConverter(self.plan).link_checker.remap_rid_text
-        by_index: dict[str, list[tuple[KeyLookup, list[Any]]]] = {}
+        lookups_by_index: dict[str, list[tuple[KeyLookup, list[Any]]]] = {}
         for lookup in lookups:
-            by_index.setdefault(lookup.plan.name, []).append((lookup, lookup.decode_key_values(remap_rid)))
-        for index, index_lookups in by_index.items():
+            key = lookup.decode_key_values(remap_rid)
+            lookups_by_index.setdefault(lookup.plan.name, []).append((lookup, key))
+
+        for index_name, index_lookups in lookups_by_index.items():
             pending = index_lookups
             while pending:
-                response = await self.client.database(self.merge.schema.name).lookup(
-                    index, [key for _, key in pending], limit=1
-                )
+                keys = [key for _, key in pending]
+                response = await self.client.database(self.merge.schema.name).lookup(index_name, keys, limit=1)
                 retries = []
                 for (lookup, key), holders in zip(pending, response, strict=True):
                     if holders.truncated and not holders:
-                        # The answer was full before it reached this key.
+                        # The response hit its size limit before it reached this key.
                         retries.append((lookup, key))
                     for holder in holders:
-                        text = lookup.plan.format_entry_key(lookup.entry)
-                        record = lookup.record
-                        conflict = KeyConflict(
-                            index, text, str(holder.rid), record.rid, record.offset, in_database=True
-                        )
-                        self.faults.conflict_count += 1
-                        self._report_key_conflict(conflict, record)
+                        self._report_conflict_with_database(lookup, str(holder.rid))
                 pending = retries
 
+    def _report_conflict_with_database(self, lookup: KeyLookup, holder_rid: str) -> None:
+        conflict = KeyConflict(
+            index=lookup.plan.name,
+            key=lookup.plan.format_entry_key(lookup.entry),
+            rid=holder_rid,
+            other=lookup.record.rid,
+            byte=lookup.record.offset,
+            in_database=True,
+        )
+        self.faults.conflict_count += 1
+        self._report_key_conflict(conflict, lookup.record)
+
     async def _find_conflicts_in_file(self, finder: DuplicateKeyFinder) -> None:
-        """Find the records with duplicate keys: all of them if they are skipped, otherwise the first MAX_LISTED."""
+        """Reread the file to report records with duplicate keys: all if they are to be skipped, else MAX_LISTED."""
         duplicate_hashes = finder.find_duplicate_hashes(None if self.on_skip else MAX_LISTED)
         async for records in self._read_converted_records(RecordConverter(self.plan, remap_links=False)):
             for record in records:
@@ -378,7 +405,7 @@ class ImportCheck:
             self.faults.conflicts.append(conflict)
         if self.on_skip and record[:2] not in self._rejected_rids:
             self._rejected_rids.add(record[:2])
-            reason = f"key {conflict.key} of the unique index {conflict.index} belongs to {conflict.holder}"
+            reason = f"key {conflict.key} of the unique index {conflict.index} is already used by {conflict.holder}"
             self.on_skip(SkippedRecord("records", record.rid, record.offset, reason))
 
     def _report_invalid_record(self, record: ExportedRecord, error: InvalidDocument) -> None:
@@ -391,4 +418,4 @@ class ImportCheck:
 
 
 def ignore_malformed_record(offset: int, rid: str, error: RecordParseError) -> None:
-    """Ignore the record: the first pass over the file has already reported it."""
+    """Ignore a malformed record, because the first pass over the file already reported it."""

@@ -1,6 +1,6 @@
-"""Finds the values that OrientDB's own import changes, or at which it stops. Quiesce keeps all of them.
+"""Finds "fragile" values: values that OrientDB's own importer alters or fails on. Quiesce preserves all of them.
 
-A dry run counts them, so that a user can check an export before OrientDB imports it.
+A dry run counts them, so that users can check an export before importing it into OrientDB.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _decode_json = msgspec.json.Decoder(float_hook=float).decode
 
 
 def find_fragile_values(records: Iterable[ExportedRecord]) -> Iterator[str]:
-    """Yield a description for each such value, also in embedded documents."""
+    """Yield a description of each fragile value in the records, including their embedded documents."""
     for record in records:
         if record.kind == DOCUMENT:
-            # The checks of the import decide whether a record is valid. This count must not change their result.
+            # Ignore errors, because only the import's own checks decide whether a record is valid.
             with contextlib.suppress(msgspec.DecodeError, InvalidDocument, RecursionError):
                 yield from _search_document(_decode_json(record.body))
 
@@ -50,13 +50,14 @@ def _search_embedded_documents(value: Any) -> Iterator[str]:
     if isinstance(value, dict) and "@type" in value:
         yield from _search_document(value)
     elif isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             yield from _search_embedded_documents(item)
 
 
 def _describe_fragile_value(value: Any, type_code: str) -> str | None:
     match type_code, value:
-        # The code `b` means BYTE for a number, and BINARY for a text.
+        # The code `b` means BYTE for a number, and BINARY for a string.
         case "b", int() if value < _MIN_BYTE:
             return "bytes below -99, which stop the import"
         case "b", "":
@@ -65,7 +66,7 @@ def _describe_fragile_value(value: Any, type_code: str) -> str | None:
             return "NaN and infinities, which become null"
         case "", str() if _looks_like_rid(value):
             return "texts like a record id, which become links"
-        # OrientDB takes this for a list of links, because it checks only the first item.
+        # OrientDB mistakes this for a list of links, because it checks only the first item.
         case "", [first, *_] if _looks_like_rid(first):
             if not all(item is None or _looks_like_rid(item) for item in value):
                 return "lists that begin with a text like a record id, which stop the import"

@@ -1,11 +1,14 @@
-"""Import an export of OrientDB into a cluster: the whole file, or nothing.
+"""Imports an OrientDB export into a cluster atomically: clients see either the whole import or none of it.
 
-The first pass over the file reads everything and writes nothing, so a damaged file is refused before the import creates
-anything. The last pass fills a hidden database, or hidden record clusters in an existing one. The import then checks
-the record counts and publishes the result. If a step fails, the import drops everything that it created.
+The file is read in up to three steps:
 
-A pass in between finds all records that would be refused. It runs if record ids change, if records may be skipped, and
-for merges and dry runs.
+1. The survey reads everything and writes nothing, so a damaged file is rejected before anything is created.
+2. The check finds all records that the cluster would reject. It runs only for merges and dry runs, if record ids
+   change, or if bad records are to be skipped.
+3. The load fills a hidden database, or hidden record clusters in an existing database.
+
+The import then verifies the record counts and "publishes" the result, which makes it visible to clients. If a step
+fails, the import drops everything that it created.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ if TYPE_CHECKING:
     from quiesce.client import AsyncClient
 
 CLEANUP_TIMEOUT_S = 30.0
+_MAX_LISTED_SKIPPED_RECORDS = 100
 
 
 async def import_database(
@@ -64,14 +68,14 @@ async def import_database(
     *,
     progress: ImportProgress | None = None,
 ) -> ImportReport:
-    """Import an export. Ids, versions and values stay as in the file, unless the options change them.
+    """Import an OrientDB export. Record ids, versions and values are preserved unless the options say otherwise.
 
     Args:
-        client: the client of the cluster. None is allowed in a dry run without `merge`.
-        path: the file.
-        database: the name of the new database. With `merge` or `replace_empty`, the name of an existing one.
-        options: the options of the import.
-        progress: receives the progress.
+        client: a client connected to the cluster. May be None for a dry run without `merge`.
+        path: the export file.
+        database: the name of the new database, or of an existing one with `merge` or `replace_empty`.
+        options: the import options, or None for the defaults.
+        progress: progress callbacks.
 
     Raises:
         InvalidDatabaseName, DatabaseExists, UnknownDatabase, DatabaseNotEmpty, UnfinishedImport, InvalidRequest: raised
@@ -80,7 +84,7 @@ async def import_database(
         UnfitRecordInExport, DuplicateKeyInExport, ...: the import dropped everything that it had created.
         ImportLeftBehind: the import failed, and so did the cleanup.
         OutcomeUnknown: the connection was lost during the last step. Everything may have been imported.
-        asyncio.CancelledError: `progress.published` says whether everything was imported before.
+        asyncio.CancelledError: check `progress.published` to see whether the import had already completed.
     """
     importer = _Importer(client, path, database, options or ImportOptions(), progress or ImportProgress())
     return await importer.run()
@@ -93,7 +97,7 @@ class _Importer:
         self._client = client
         self.options = options
         self._database = database
-        # The name of the new database until it is published. The name must not be longer than 128 characters.
+        # The new database's name until it is published. It is truncated to stay within the 128-character limit.
         self._hidden_name = f"{database[:120]}$import" if self.options.replace_empty else database
         self._progress = progress
         self._progress.published = False
@@ -107,7 +111,7 @@ class _Importer:
         return self._client
 
     async def run(self) -> ImportReport:
-        """Run the import, or only its checks."""
+        """Run the import. A dry run stops after the checks."""
         options = self.options
         survey = self._survey
         target = await self._prepare_target_database()
@@ -122,7 +126,10 @@ class _Importer:
     # --- checks before anything is created
 
     async def _prepare_target_database(self) -> Database | None:
-        """Return the database to merge into, or None for a new one. Raises if the target cannot be used."""
+        """Check that the target can be used, and drop an unfinished import's leftovers if the options allow it.
+
+        Return the definition of the target database for a merge, or None if the import creates a new database.
+        """
         if self.options.merge:
             return await self._prepare_merge_target()
         check_database_name(self._hidden_name)
@@ -132,28 +139,30 @@ class _Importer:
             existing = await self.client.raw.get_definition(self._database)
             if any(cluster.records for cluster in existing.clusters):
                 raise reasons.database_not_empty(database=self._database)
+
         for database in await self.client.raw.list_databases(all=True):
-            if database.name == self._hidden_name:
-                if database.state != DatabaseState.DATABASE_STATE_IMPORTING:
-                    raise DatabaseExists(database=self._hidden_name)
-                # Users do not know the hidden name. So drop the remains of `replace_empty` without a question.
-                if not (self.options.discard_unfinished or self.options.replace_empty):
-                    raise reasons.unfinished_import(database=self._database)
-                if not self.options.dry_run:
-                    await self.client.drop_database(self._hidden_name)
+            if database.name != self._hidden_name:
+                continue
+            if database.state != DatabaseState.DATABASE_STATE_IMPORTING:
+                raise DatabaseExists(database=self._hidden_name)
+            # `replace_empty` uses a hidden name that users never see, so its leftovers are dropped without asking.
+            if not (self.options.discard_unfinished or self.options.replace_empty):
+                raise reasons.unfinished_import(database=self._database)
+            if not self.options.dry_run:
+                await self.client.drop_database(self._hidden_name)
         return None
 
     async def _prepare_merge_target(self) -> Database:
+        """Return the target's definition, after discarding an unfinished merge if the options allow it."""
         target = await self.client.raw.get_definition(self._database)
         if target.state == DatabaseState.DATABASE_STATE_IMPORTING:
             raise reasons.database_importing(database=self._database)
-        if unfinished := [
-            SchemaChange(discard_cluster=cluster.name) for cluster in target.clusters if cluster.importing
-        ]:
+        discards = [SchemaChange(discard_cluster=cluster.name) for cluster in target.clusters if cluster.importing]
+        if discards:
             if not self.options.discard_unfinished:
                 raise reasons.unfinished_import(database=self._database)
             if not self.options.dry_run:
-                target = await self.client.raw.alter_schema(target.name, unfinished)
+                target = await self.client.raw.alter_schema(target.name, discards)
         return target
 
     async def _survey_file(self) -> None:
@@ -164,18 +173,18 @@ class _Importer:
 
     def _report_skipped_record(self, skipped: SkippedRecord) -> None:
         self._skipped_count += 1
-        if len(self._skipped) < 100:
+        if len(self._skipped) < _MAX_LISTED_SKIPPED_RECORDS:
             self._skipped.append(skipped)
         self._progress.on_record_skipped(skipped)
 
     async def _check_records(
         self, plan: ImportPlan, merge: DatabaseMerge | None = None, *, skip: bool
     ) -> tuple[RecordConverter, ImportFaults]:
-        """Find the records that the cluster would refuse, and report duplicate keys. With `skip`, exclude them.
+        """Find the records that the cluster would reject, and report duplicate keys. With `skip`, exclude them.
 
         Raises:
-            UnfitRecordInExport, DuplicateKeyInExport: there are such records, they are not skipped, and this is no dry
-                run.
+            UnfitRecordInExport, DuplicateKeyInExport: a record would be rejected. Not raised with `skip` or in a
+                dry run.
         """
         on_skip = self._report_skipped_record if skip else None
         check = ImportCheck(plan, self._client, merge, on_skip, self._progress.on_check_progress)
@@ -187,51 +196,65 @@ class _Importer:
             raise error
         return converter, check.faults
 
-    # --- the load
+    # --- loading the records
 
     async def _import_into_new_database(self) -> ImportReport:
+        """Validate the file's schema, check its records if necessary, and load it into a new database.
+
+        Normally the cluster validates the records as they are loaded. A separate pass over the file comes first only
+        for a dry run, to find the records to skip, or to find the dangling links when record ids will change.
+        """
         options = self.options
         survey = self._survey
         plan = ImportPlan(survey, options, build_rid_map_for_new_database(survey, options))
         plan.check_section_sizes()
         plan.check_definitions(self._database)
         self._progress.on_survey_done(survey)
+
         if options.dry_run or plan.skips_invalid_records or not plan.rid_map.is_identity:
             converter, faults = await self._check_records(plan, skip=plan.skips_invalid_records)
             if options.dry_run:
                 return self._build_report(converter, faults)
+            # Map the targets of dangling links to unused ids, so that they cannot point to renumbered records.
             plan.rid_map = add_unknown_clusters(plan.rid_map, converter.link_checker.max_dangling_positions, set())
+
         try:
             return await self._load_and_publish(StagedDatabase(self.client, self._hidden_name, self._database, plan))
         except QuiesceError as error:
             if is_error(error, DuplicateKey, InvalidDocument, reasons.record_too_large):
-                # Find all records that the cluster refuses, because its error names only one, without its place.
+                # The cluster reports only one record, without its offset in the file. The check finds all of them,
+                # and raises a more useful error.
                 await self._check_records(plan, skip=False)
             raise
 
     async def _merge_into_database(self, target: Database) -> ImportReport:
+        """Check the file's schema and records against an existing database, and then load them into it."""
         merge = DatabaseMerge(self._survey, self.options, target)
         merge.check_definitions()
         merge.check_schema_changes()
         plan = merge.predict_import_plan()
         plan.check_section_sizes()
         self._progress.on_survey_done(self._survey)
+
         converter, faults = await self._check_records(plan, merge, skip=plan.skips_invalid_records)
         if self.options.dry_run:
             return self._build_report(converter, faults)
+
         clusters = merge.plan_hidden_clusters(converter.link_checker.max_dangling_positions)
         try:
             return await self._load_and_publish(StagedMerge(self.client, self._database, merge, clusters))
         except DuplicateKey as error:
-            # The key was written to the database in the meantime, or a new index also covers existing records.
+            # Either a client wrote the key after the check, or a new index also covers existing records.
             raise reasons.duplicate_key_in_export(**{**error.fields, "file": self._survey.path, "count": 1}) from error
 
     async def _load_and_publish(self, staged: StagedDatabase | StagedMerge) -> ImportReport:
+        """Load the records into a hidden staging area, verify the counts and publish. Roll back on any failure."""
         try:
             plan = await staged.create()
             converter = RecordConverter(plan)
             await self._load_records(staged.database, converter)
-            _check_record_counts(Schema(await self.client.raw.get_definition(staged.database)), plan)
+            loaded_definition = await self.client.raw.get_definition(staged.database)
+            _check_record_counts(Schema(loaded_definition), plan)
             reserved_ids = reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
             await self._publish(staged.publish(plan, reserved_ids), staged.is_published)
         except BaseException as error:
@@ -242,12 +265,14 @@ class _Importer:
     async def _load_records(self, database: str, converter: RecordConverter) -> None:
         plan = converter.plan
         total = self._survey.records
-        with self._survey.open_reader(ignore_malformed_record if plan.skips_invalid_records else None) as reader:
+        on_malformed = ignore_malformed_record if plan.skips_invalid_records else None
+        with self._survey.open_reader(on_malformed) as reader:
             await load_records(
                 self.client,
                 database,
                 chain(self._convert_records(reader, converter), plan.generate_mapping_records()),
                 lambda written: self._progress.on_records_written(written, total),
+                # In a DICTIONARY index, the last record with a key wins, so the write order matters.
                 ordered=any(index.definition.type.startswith("DICTIONARY") for index in self._survey.indexes),
             )
 
@@ -261,15 +286,18 @@ class _Importer:
             count = 0
             for record in cluster_records:
                 count += 1
+                # The first two fields of a record are its id.
                 yield record if keeps_ids else plan.rid_map[record[:2]] + record[2:]
             self._progress.on_cluster_done(names[cluster_id], count)
 
-    # --- the last step, and the cleanup
+    # --- publishing and cleanup
 
     async def _publish(self, request: Coroutine[Any, Any, object], is_published: Callable[[], Awaitable[bool]]) -> None:
-        """Send the request that publishes everything, and find out its outcome.
+        """Send the request that makes the import visible, and record the outcome in `progress.published`.
 
-        The cluster may apply the request after a cancellation. So wait for the outcome, until a second cancellation.
+        `published` is None while the outcome is unknown. If the request fails, `is_published` asks the cluster
+        whether it was applied anyway. The cluster may also apply it after this task is cancelled, so the first
+        cancellation waits up to CLEANUP_TIMEOUT_S for the outcome. A second cancellation stops waiting.
         """
 
         async def publish() -> None:
@@ -277,15 +305,16 @@ class _Importer:
                 await request
                 self._progress.published = True
             except QuiesceError as error:
-                # Perhaps only the answer was lost.
+                # The request may have been applied, with only the response lost.
                 self._progress.published = await is_published()
-                # A large merge builds its new indexes after the publication, and that can fail.
+                # A large merge builds its new indexes after publishing, which can still fail.
                 if not self._progress.published or isinstance(error, FailedAfterChange):
                     raise
 
         self._progress.published = None
         publishing = asyncio.create_task(publish())
         try:
+            # Unlike a plain await, `asyncio.wait` does not pass a cancellation on to the task.
             await asyncio.wait([publishing])
         except asyncio.CancelledError:
             with suppress(QuiesceError, TimeoutError):
@@ -295,20 +324,20 @@ class _Importer:
         await publishing
 
     async def _roll_back(self, error: BaseException, undo: Callable[[], Awaitable[None]]) -> None:
-        """Remove what the import has created, unless it may be published."""
+        """Call `undo` to remove what the import created before `error`, unless the import may be published."""
         if self._progress.published is None and isinstance(error, QuiesceError):
             raise OutcomeUnknown(detail=error) from error
         if self._progress.published is not False:
             return
         try:
-            # A second cancellation ends the cleanup at once. The next import can discard the remains.
+            # A second cancellation aborts the cleanup immediately. The next import can discard the leftovers.
             async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 await undo()
         except UnknownDatabase:
             return
         except (QuiesceError, TimeoutError) as failure:
             detail = error if isinstance(error, QuiesceError) else type(error).__name__
-            timeout_detail = f"no answer in {format_duration(CLEANUP_TIMEOUT_S)}"
+            timeout_detail = f"no response within {format_duration(CLEANUP_TIMEOUT_S)}"
             cleanup = failure if isinstance(failure, QuiesceError) else timeout_detail
             raise reasons.import_left_behind(database=self._database, detail=detail, cleanup=cleanup) from error
 
@@ -320,7 +349,7 @@ class _Importer:
 
 
 def _check_record_counts(schema: Schema, plan: ImportPlan) -> None:
-    """Check the number of records in each record cluster. Raises ImportIncomplete."""
+    """Raise ImportIncomplete unless each record cluster contains the expected number of records."""
     for cluster_id, expected in plan.count_expected_records().items():
         if (actual := schema.count_records([cluster_id])) != expected:
             name = schema.clusters[cluster_id].name if cluster_id in schema.clusters else f"#{cluster_id}"

@@ -1,4 +1,4 @@
-"""Names the parts of an imported schema that Quiesce keeps and exports again, but that have no effect here."""
+"""Notes for the import report about OrientDB features that Quiesce preserves and re-exports, but does not run."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from quiesce_core.orientdb.imports.plan import ImportPlan
 from quiesce_core.schema.patterns import compile_pattern
 
 _MAX_LISTED_NAMES = 20
-# OrientDB's classes whose records do something there: what a record is, and what differs here.
+# Classes whose records have a special meaning in OrientDB: (what the records are, the consequence in Quiesce).
 _ACTIVE_RECORDS = {
     "OFunction": ("stored functions", "they cannot be called"),
-    "OSequence": ("sequences", "sequence() is refused"),
+    "OSequence": ("sequences", "sequence() is not supported"),
     "OSchedule": ("scheduled events", "they never run"),
 }
-# The custom attributes of a class that name its triggers, as in OrientDB's OClassTrigger.
+# The custom class attributes that define triggers, as in OrientDB's OClassTrigger.
 _TRIGGER_ATTRIBUTES = frozenset(
     f"on{moment}{event}" for moment in ("Before", "After") for event in ("Create", "Read", "Update", "Delete")
 )
@@ -28,7 +28,7 @@ _TIME_TYPES = ("DATE", "DATETIME")
 
 
 def describe_inactive_features(plan: ImportPlan) -> list[str]:
-    """Return a note for each feature of the file that works in OrientDB, and not or differently in Quiesce."""
+    """Return a note for each OrientDB feature in the file that Quiesce ignores or handles differently."""
     schema = Schema(Database(classes=plan.survey.classes))
     return [
         *_describe_properties(schema),
@@ -42,7 +42,8 @@ def describe_inactive_features(plan: ImportPlan) -> list[str]:
 def _join_names(names: Iterable[str]) -> str:
     ordered = sorted(names)
     hidden_count = len(ordered) - _MAX_LISTED_NAMES
-    return ", ".join(ordered[:_MAX_LISTED_NAMES]) + (f" and {hidden_count:,} more" if hidden_count > 0 else "")
+    listed = ", ".join(ordered[:_MAX_LISTED_NAMES])
+    return f"{listed} and {hidden_count:,} more" if hidden_count > 0 else listed
 
 
 def _list_subclasses(schema: Schema, parent: str) -> set[str]:
@@ -58,14 +59,14 @@ def _describe_properties(schema: Schema) -> Iterator[str]:
                 try:
                     compile_pattern(declared.regexp)
                 except ValueError as error:
-                    yield f"the regexp of property {name} is kept and exported again, but not enforced: {error}"
+                    yield f"the regexp of property {name} is preserved for export, but not enforced: {error}"
             if declared.HasField("default_value"):
                 try:
                     check_default(declared, schema)
                 except QuiesceError as error:
                     yield (
                         f"the default `{declared.default_value[:100]}` of property {name} cannot be computed, so SQL "
-                        f"refuses a new record without this field. {error.message().removesuffix('.')}"
+                        f"will reject new records that omit this field. {error.message().removesuffix('.')}"
                     )
 
 
@@ -73,16 +74,18 @@ def _describe_classes(schema: Schema) -> Iterator[str]:
     classes = schema.definition.classes
     if restricted := _list_subclasses(schema, "ORestricted"):
         yield (
-            f"ORestricted has no effect on {_join_names(restricted)}: each user of the database can read and change "
-            "all records, and new records get no `_allow`"
+            f"ORestricted has no effect on {_join_names(restricted)}: every user of the database can read and change "
+            "all records, and `_allow` is not set on new records"
         )
     triggered = {
         definition.name for definition in classes if _TRIGGER_ATTRIBUTES.intersection(definition.custom_fields)
     }
-    if triggered := triggered | _list_subclasses(schema, "OTriggered"):
+    triggered |= _list_subclasses(schema, "OTriggered")
+    if triggered:
         yield f"the triggers (OTriggered) of {_join_names(triggered)} never run"
-    if aliases := [f"{definition.short_name} ({definition.name})" for definition in classes if definition.short_name]:
-        yield f"short names of classes are not known to SQL, so use the full names: {_join_names(aliases)}"
+    aliases = [f"{definition.short_name} ({definition.name})" for definition in classes if definition.short_name]
+    if aliases:
+        yield f"SQL does not support short class names, so use the full names: {_join_names(aliases)}"
 
 
 def _describe_records(plan: ImportPlan, schema: Schema) -> Iterator[str]:
@@ -91,9 +94,9 @@ def _describe_records(plan: ImportPlan, schema: Schema) -> Iterator[str]:
 
     for class_name, (kind, effect) in _ACTIVE_RECORDS.items():
         if count := count_records(class_name):
-            yield f"{kind} are only records here ({format_amount(count, 'records')} of {class_name}): {effect}"
+            yield f"{kind} are imported as plain records ({format_amount(count, 'records')} of {class_name}): {effect}"
     if schema.find_class("OUser"):
-        yield "OUser, ORole and security policies give no rights here, and the password of a new OUser is not hashed"
+        yield "OUser, ORole and security policies grant no rights in Quiesce, and new OUser passwords are not hashed"
 
 
 def _describe_indexes(plan: ImportPlan) -> Iterator[str]:
@@ -102,7 +105,7 @@ def _describe_indexes(plan: ImportPlan) -> Iterator[str]:
 
 
 def _describe_time_zone(plan: ImportPlan, schema: Schema) -> Iterator[str]:
-    # OrientDB's own class OSchedule is in each file.
+    # Ignore OrientDB's built-in OSchedule class, because every file contains it.
     time_properties = {
         f"{owner.name}.{declared.name}": declared
         for owner in schema.definition.classes
@@ -115,6 +118,6 @@ def _describe_time_zone(plan: ImportPlan, schema: Schema) -> Iterator[str]:
             yield "a merge does not change the time zone of the database"
     elif has_zone:
         if bounded := [name for name, declared in time_properties.items() if declared.min or declared.max]:
-            yield f"MIN and MAX of {_join_names(bounded)} are read in UTC, and not in the time zone of the database"
+            yield f"MIN and MAX of {_join_names(bounded)} are interpreted in UTC, not in the database's time zone"
     elif time_properties:
-        yield "SQL reads and shows times in UTC. If the database had another time zone, import it with --time-zone"
+        yield "SQL reads and shows times in UTC. If the database used a different time zone, import it with --time-zone"

@@ -1,8 +1,8 @@
-"""Check and plan an import into an existing database. `staging.py` sends the requests.
+"""Checks and plans a merge, which is an import into an existing database. `staging.py` sends the requests.
 
-The records are written to new, hidden record clusters. One schema change then publishes these together with the new
-classes, properties and indexes. So no client ever sees a partial merge, and an interrupted merge leaves only some
-hidden record clusters.
+The records are written to new, hidden record clusters. A single schema change then publishes them together with the
+new classes, properties and indexes. Clients therefore never see a partial merge, and an interrupted merge leaves only
+hidden record clusters behind.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ MAX_CONFLICTS_SHOWN = 5
 
 @dataclass(frozen=True, slots=True)
 class _ClusterRules:
-    """What a merge demands of the records of a record cluster that a class owns."""
+    """The requirements for the records in one of the file's record clusters, derived from the class that owns it."""
 
     owner: str
-    # The names of the owner and its super-classes, in lower case. A scan of any of them finds the records.
+    # The lower-case names of the owner and its superclasses. A scan of any of these classes finds the records.
     class_names: frozenset[str]
     constraints: tuple[Constraint, ...]
-    # Reads the fields of the constraints. `field_positions` has the place of each field in the result.
+    # Reads the constrained fields. `field_positions` maps each field name to its index in the result.
     read_fields: FieldReader
     field_positions: Mapping[str, int]
 
@@ -67,14 +67,15 @@ class MergeClusters:
     definitions: list[RecordCluster]
     # The new names by the file's cluster id.
     names: dict[int, str]
-    # The same for record clusters that only dangling links name. They reserve an id, and are dropped at the end.
+    # Like `names`, but for record clusters that occur only in dangling links. A placeholder reserves an id, and is
+    # dropped when the merge is published.
     placeholders: dict[int, str]
-    # The record cluster for MAPPING_CLASS. Empty: the options omit it.
+    # The name of the record cluster for MAPPING_CLASS, or "" if the options omit the mapping.
     mapping_name: str
 
     @property
     def published_names(self) -> list[str]:
-        """The names of the record clusters that stay."""
+        """The names of the record clusters that remain after the merge, which excludes the placeholders."""
         return list(filter(None, [*self.names.values(), self.mapping_name]))
 
     def build_changes(self) -> list[SchemaChange]:
@@ -82,7 +83,7 @@ class MergeClusters:
         return [SchemaChange(create_cluster=cluster) for cluster in self.definitions]
 
     def find_hidden_ids(self, database: Database) -> dict[str, int]:
-        """Return the ids of the hidden record clusters that have these names in a database."""
+        """Return {name: id} for the merge's record clusters that exist in `database` and are still hidden."""
         names = {cluster.name for cluster in self.definitions}
         return {
             cluster.name: cluster.id for cluster in database.clusters if cluster.importing and cluster.name in names
@@ -90,21 +91,22 @@ class MergeClusters:
 
 
 class DatabaseMerge:
-    """A merge of a file into a database. Names of classes and record clusters are not case-sensitive."""
+    """Plans the merge of a file into a database. Class and record cluster names are case-insensitive."""
 
     def __init__(self, survey: ExportSurvey, options: ImportOptions, target: Database) -> None:
         self._survey = survey
         self._options = options
         self._target = target
-        self._existing = existing = Schema(target)
+        existing = Schema(target)
+        self._existing = existing
         self._max_cluster_id = max(existing.clusters, default=-1)
         self._new_classes = [definition for definition in survey.classes if not existing.find_class(definition.name)]
         file_indexes = (index.definition for index in survey.indexes)
         self._new_indexes = [index for index in file_indexes if index.name not in existing.indexes]
-        # The classes that the file defines and the database lacks, in lower case.
+        # The lower-case names of the classes that are defined in the file but not in the database.
         copied_names = {definition.name for definition in self._new_classes} - survey.undefined_classes
         self._copied_classes = frozenset(map(to_lower_case, copied_names))
-        # The classes and indexes that apply to the records of the file. Its cluster ids mean nothing.
+        # The combined classes and indexes that apply to the file's records. Do not use this schema's cluster ids.
         classes = [*target.classes, *self._new_classes]
         indexes = [*target.indexes, *self._new_indexes]
         self.schema = Schema(Database(name=target.name, classes=classes, indexes=indexes))
@@ -112,12 +114,12 @@ class DatabaseMerge:
     # --- checks before anything is created
 
     def check_definitions(self) -> None:
-        """Check that the definitions of the file and the database are compatible.
+        """Check that the classes and indexes that exist in both the file and the database are compatible.
 
-        Harmless differences become a note: the definition of the database is kept.
+        For a harmless difference, the database's definition is kept, and a note is added to the import report.
 
         Raises:
-            MergeConflict: they are not compatible. The error names the first MAX_CONFLICTS_SHOWN conflicts.
+            MergeConflict: the definitions are incompatible. The error lists the first MAX_CONFLICTS_SHOWN conflicts.
         """
         conflicts: list[str] = []
         harmless_differences: list[str] = []
@@ -128,14 +130,16 @@ class DatabaseMerge:
         for index in (exported.definition for exported in self._survey.indexes):
             existing_index = self._existing.indexes.get(index.name)
             if existing_index is not None and _get_index_signature(index) != _get_index_signature(existing_index):
-                conflicts.append(f"index {index.name} is of another type, class or field")
+                conflicts.append(f"index {index.name} differs in its type, class or fields")
+
         if conflicts:
-            more = f" and {len(conflicts) - MAX_CONFLICTS_SHOWN} more" if len(conflicts) > MAX_CONFLICTS_SHOWN else ""
-            detail = "; ".join(conflicts[:MAX_CONFLICTS_SHOWN]) + more
+            detail = "; ".join(conflicts[:MAX_CONFLICTS_SHOWN])
+            if len(conflicts) > MAX_CONFLICTS_SHOWN:
+                detail += f" and {len(conflicts) - MAX_CONFLICTS_SHOWN} more"
             raise reasons.merge_conflict(file=self._survey.path, database=self._target.name, detail=detail)
         if harmless_differences:
             self._survey.notes.append(
-                f"defined otherwise in the database, which stays as it is: {', '.join(harmless_differences)}"
+                f"kept the database's definitions where the file differs: {', '.join(harmless_differences)}"
             )
 
     def _compare_class(
@@ -145,50 +149,62 @@ class DatabaseMerge:
         conflicts: list[str],
         harmless_differences: list[str],
     ) -> None:
+        """Compare a class in the file with its namesake in the database, and append the differences to the lists.
+
+        Records for an abstract class and mismatched property types are `conflicts`, which prevent the merge.
+        Different superclasses and other property attributes are `harmless_differences`.
+        """
         records = sum(self._survey.counts.get(cluster, 0) for cluster in file_class.cluster_ids)
         if existing_class.abstract and records:
-            conflicts.append(f"class {existing_class.name} is abstract there, and the file has {records} records of it")
+            conflicts.append(
+                f"class {existing_class.name} is abstract in the database, but has {records} records in the file"
+            )
         if file_class.name in self._survey.undefined_classes:
+            # The file uses the class without defining it, so there is nothing more to compare.
             return
-        if sorted(map(to_lower_case, file_class.super_classes)) != sorted(
-            map(to_lower_case, existing_class.super_classes)
-        ):
-            harmless_differences.append(f"the super-classes of {existing_class.name}")
+
+        file_parents = sorted(map(to_lower_case, file_class.super_classes))
+        existing_parents = sorted(map(to_lower_case, existing_class.super_classes))
+        if file_parents != existing_parents:
+            harmless_differences.append(f"the superclasses of {existing_class.name}")
+
         existing_properties = {prop.name: prop for prop in existing_class.properties}
         for prop in file_class.properties:
-            if prop.name not in existing_properties:
+            existing = existing_properties.get(prop.name)
+            if existing is None:
                 continue
-            if existing_properties[prop.name].type.upper() != prop.type.upper():
-                conflicts.append(
-                    f"{existing_class.name}.{prop.name} is {existing_properties[prop.name].type} there and "
-                    f"{prop.type} in the file"
-                )
-            elif existing_properties[prop.name] != prop:
-                harmless_differences.append(f"{existing_class.name}.{prop.name}")
+            full_name = f"{existing_class.name}.{prop.name}"
+            if existing.type.upper() != prop.type.upper():
+                conflicts.append(f"{full_name} is {existing.type} in the database but {prop.type} in the file")
+            elif existing != prop:
+                harmless_differences.append(full_name)
 
     def check_record(self, record: ExportedRecord) -> None:
-        """Check that a record will be in the class that it names, and that it meets the constraints that apply.
+        """Check that a record's @class matches its record cluster, and that it satisfies the class's constraints.
 
         Raises:
             InvalidDocument: scans and indexes of its class would not find the record, or it violates a constraint.
         """
         name = record.class_name
         rules = self._rules_by_cluster.get(record.cluster)
-        # A class that only the file has is copied as it is, even if some of its records are in other record clusters.
+        # A class that exists only in the file is copied as is, even if some records are in other record clusters.
         if not name or to_lower_case(name) in self._copied_classes:
             return
+
         where = f"record {record.rid}"
         if rules is None or to_lower_case(name) not in rules.class_names:
-            owner = "has records of several classes, or of none" if rules is None else f"belongs to `{rules.owner}`"
+            owner = "does not belong to a single class" if rules is None else f"belongs to `{rules.owner}`"
             raise InvalidDocument(
                 where=where,
-                detail=f"its @class is `{name}`, but record cluster {record.cluster} of the file {owner}; "
-                "a record without @rid goes to its class",
+                detail=f"its @class is `{name}`, but record cluster {record.cluster} in the file {owner}; "
+                "remove the record's @rid to store it with its class",
             )
+
         if rules.constraints:
             validate_and_read_class(record.body, where)
             try:
-                check_constraints(rules.constraints, rules.read_fields(record.body)[1], rules.field_positions)
+                _, values = rules.read_fields(record.body)
+                check_constraints(rules.constraints, values, rules.field_positions)
             except ConstraintViolated as error:
                 detail = "property `{property}` of class `{class_name}`: {detail}".format_map(error.fields)
                 raise InvalidDocument(where=where, detail=detail) from None
@@ -199,32 +215,34 @@ class DatabaseMerge:
         rules: dict[int, _ClusterRules] = {}
         for owner in self._survey.classes:
             ancestors = self.schema.list_class_and_superclasses(owner.name)
-            # A file with a schema has the records of a database, which may be older than its constraints.
+            # Enforce constraints only on classes that the file does not define. A file with a schema comes from a
+            # database, whose records may predate its constraints.
             constraints = compile_constraints(ancestors) if owner.name in self._survey.undefined_classes else ()
             field_positions = {constraint.name: position for position, constraint in enumerate(constraints)}
-            names = frozenset(to_lower_case(ancestor.name) for ancestor in ancestors)
-            rules |= dict.fromkeys(
-                owner.cluster_ids,
-                _ClusterRules(
-                    owner.name, names, constraints, make_field_reader(list(field_positions)), field_positions
-                ),
+            owner_rules = _ClusterRules(
+                owner=owner.name,
+                class_names=frozenset(to_lower_case(ancestor.name) for ancestor in ancestors),
+                constraints=constraints,
+                read_fields=make_field_reader(list(field_positions)),
+                field_positions=field_positions,
             )
+            rules |= dict.fromkeys(owner.cluster_ids, owner_rules)
         return rules
 
     def list_existing_unique_indexes(self) -> frozenset[str]:
-        """Return the unique indexes of the database."""
+        """Return the names of the target database's unique indexes."""
         return frozenset(
             index.name for index in self._target.indexes if index.maintained and index.type.upper().startswith("UNIQUE")
         )
 
     def _list_needed_clusters(self) -> list[RecordCluster]:
-        """Return the record clusters of the file to create: each one that has records or belongs to a new class."""
+        """Return the file's record clusters that must be created: they contain records or belong to a new class."""
         owned = {cluster for definition in self._new_classes for cluster in definition.cluster_ids}
         counts = self._survey.counts
         return [cluster for cluster in self._survey.clusters if counts.get(cluster.id) or cluster.id in owned]
 
     def _can_keep_cluster_id(self, cluster: RecordCluster) -> bool:
-        """Whether a record cluster of the file keeps its id: the option says so, and the database never had the id."""
+        """Return whether the options preserve ids, and this record cluster's id is above all of the database's ids."""
         return self._options.preserve_cluster_ids and self._max_cluster_id < cluster.id < FIRST_NEW_CLUSTER
 
     def predict_import_plan(self) -> ImportPlan:
@@ -238,16 +256,19 @@ class DatabaseMerge:
         return ImportPlan(self._survey, self._options, self._build_rid_map(clusters))
 
     def _build_rid_map(self, new_cluster_ids: Mapping[int, int]) -> RidMap:
-        # Record clusters that are not created need new ids, too: the database may use their ids for other record
-        # clusters.
+        # Record clusters that are not created also need new ids, because the database may already use their old ids.
         file_clusters = dict.fromkeys((cluster.id for cluster in self._survey.clusters), 0)
         rid_map = RidMap(self._survey.rids, new_cluster_ids, dense=not self._options.preserve_rids)
         return add_unknown_clusters(rid_map, file_clusters, set(self._existing.clusters))
 
-    # --- the changes of the schema
+    # --- schema changes
 
     def plan_hidden_clusters(self, dangling_cluster_ids: Iterable[int] = ()) -> MergeClusters:
-        """Return the record clusters to create. `dangling_cluster_ids` are those that dangling links name."""
+        """Plan the hidden record clusters that the merge writes to. A name that is taken gets a numeric suffix.
+
+        `dangling_cluster_ids` are the file's record cluster ids that occur in dangling links. Each gets a placeholder
+        unless it is created anyway, so that these links cannot point to unrelated records in the database.
+        """
         used_names = {to_lower_case(cluster.name) for cluster in self._target.clusters}
         definitions = []
 
@@ -261,7 +282,7 @@ class DatabaseMerge:
             definitions.append(RecordCluster(name=unique_name, id=preferred_id, importing=True))
             return unique_name
 
-        # First create those that keep their ids. Otherwise, the database could assign such an id to another one.
+        # Record clusters that keep their ids come first, so that the database cannot assign those ids to others.
         needed = self._list_needed_clusters()
         names = {kept.id: add_cluster(kept.name, kept.id) for kept in filter(self._can_keep_cluster_id, needed)}
         names |= {cluster.id: add_cluster(cluster.name) for cluster in needed if cluster.id not in names}
@@ -270,22 +291,24 @@ class DatabaseMerge:
         return MergeClusters(definitions, names, placeholders, mapping_name)
 
     def check_schema_changes(self) -> None:
-        """Check that the cluster would accept the changes, as far as they depend on definitions.
+        """Simulate the merge's schema changes locally, to catch the errors that depend only on the definitions.
 
         Raises:
-            InvalidSchemaChange, UnknownClass, DefinitionTooLarge: the error of the cluster.
+            InvalidSchemaChange, UnknownClass, DefinitionTooLarge: the error that the cluster would return.
         """
-        ids = {"next_cluster": self._max_cluster_id + 1, "next_index": 1}
+        next_ids = {"next_cluster": self._max_cluster_id + 1, "next_index": 1}
         clusters = self.plan_hidden_clusters()
-        simulated = change_schema(self._target, clusters.build_changes(), budget=None, **ids).message
-        changes = self.build_publish_changes(clusters, self.build_plan(clusters, clusters.find_hidden_ids(simulated)))
-        check_definition_size(change_schema(simulated, changes, budget=None, **ids).message)
+        staged = change_schema(self._target, clusters.build_changes(), budget=None, **next_ids).message
+        plan = self.build_plan(clusters, clusters.find_hidden_ids(staged))
+        published = change_schema(staged, self.build_publish_changes(clusters, plan), budget=None, **next_ids).message
+        check_definition_size(published)
 
     def build_plan(self, clusters: MergeClusters, ids_by_name: Mapping[str, int]) -> ImportPlan:
         """Return the plan with the ids that the database has assigned to the record clusters."""
         names = clusters.names | clusters.placeholders
         rid_map = self._build_rid_map({old: ids_by_name[name] for old, name in names.items()})
-        return ImportPlan(self._survey, self._options, rid_map, names, ids_by_name.get(clusters.mapping_name))
+        mapping_cluster = ids_by_name.get(clusters.mapping_name)
+        return ImportPlan(self._survey, self._options, rid_map, renamed_clusters=names, mapping_cluster=mapping_cluster)
 
     def build_publish_changes(self, clusters: MergeClusters, plan: ImportPlan) -> list[SchemaChange]:
         """Return the changes that publish the record clusters, with the new classes, properties and indexes."""
@@ -300,9 +323,11 @@ class DatabaseMerge:
         return changes + [SchemaChange(preserve=PreserveSection(section=name, json=text)) for name, text in sections]
 
     def _extend_existing_classes(self, clusters: MergeClusters) -> Iterator[SchemaChange]:
+        """Yield the changes that add the file's record clusters and new properties to classes that already exist."""
         owners = self._survey.build_schema().owners
         for cluster_id, name in clusters.names.items():
-            if (owner := owners.get(cluster_id)) and self._existing.find_class(owner.name):
+            owner = owners.get(cluster_id)
+            if owner and self._existing.find_class(owner.name):
                 yield SchemaChange(add_cluster=AddRecordCluster(class_name=owner.name, cluster=name))
         for file_class in self._survey.classes:
             if existing := self._existing.find_class(file_class.name):
@@ -320,10 +345,11 @@ class DatabaseMerge:
             yield SchemaChange(create_index=build_rid_mapping_index())
 
     def _merge_preserved_sections(self, plan: ImportPlan) -> dict[str, bytes]:
-        """Return the sections that Quiesce only stores.
+        """Return the preserved sections that the merge must write to the database, as JSON by section name.
 
-        Lists and tables contain the entries of the database and of the file. Other sections stay as they are in the
-        database.
+        A preserved section is a part of an export that Quiesce stores only to export it again. If both sides have a
+        section, lists are concatenated and index definitions are combined, with the database taking precedence. Any
+        other section that the database already has stays unchanged.
         """
         existing = dict(self._target.preserved)
         merged = {}
@@ -337,7 +363,7 @@ class DatabaseMerge:
             elif section == "indexes":
                 merged_indexes = _decode_json_object(text) | _decode_json_object(existing[section])
                 merged[section] = msgspec.json.encode(merged_indexes)
-        # The file's `info` and time zone do not describe a database that existed before.
+        # The file's `info` and time zone describe the source database, not the target.
         merged.pop("info", None)
         merged.pop(TIME_ZONE_SECTION, None)
         return merged

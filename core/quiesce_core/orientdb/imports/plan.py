@@ -1,7 +1,9 @@
 """The plan of an import: the definitions to create, and the new ids of record clusters and records.
 
-OrientDB's class `___exportImportRIDMap` maps old record ids to new ones. The ids that dangling links name are reserved,
-so that such a link never leads to an unrelated new record.
+If ids change, the import can record the old and new record ids in the class `___exportImportRIDMap`, as OrientDB does.
+The targets of dangling links are reserved, so that such a link never points to an unrelated new record.
+
+A "preserved section" is a part of the file that Quiesce stores only so that it can export it again.
 """
 
 from __future__ import annotations
@@ -41,21 +43,21 @@ from quiesce_core.records.loader import RecordTuple
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 from quiesce_core.schema.changes import build_new_database, change_schema, check_definition_size
 
-# A section that Quiesce only stores is sent in one message.
+# Each preserved section must fit into a single message.
 MAX_PRESERVED_BYTES = 8 * MEBIBYTE
 _RID_LIST_SECTIONS = frozenset({"brokenRids", "flatRecords"})
 
 
 @dataclass(slots=True)
 class ImportPlan:
-    """A survey, the options, and the new ids that result from both."""
+    """The survey of a file, the import options, and the resulting new ids."""
 
     survey: ExportSurvey
     options: ImportOptions
     rid_map: RidMap
     # For a merge: the names of the record clusters that it creates, by the file's cluster id.
     renamed_clusters: dict[int, str] = field(default_factory=dict)
-    # The new id of the record cluster for MAPPING_CLASS. None: the import writes no such records.
+    # The new id of the record cluster for MAPPING_CLASS, or None if the import writes no mapping records.
     mapping_cluster: int | None = None
 
     @property
@@ -64,7 +66,7 @@ class ImportPlan:
         return self.options.on_error == OnError.SKIP
 
     def get_cluster_name(self, cluster: RecordCluster) -> str:
-        """Return the new name of a record cluster of the file."""
+        """Return the name that one of the file's record clusters will have in the database."""
         return self.renamed_clusters.get(cluster.id, cluster.name)
 
     def count_expected_records(self) -> dict[int, int]:
@@ -76,7 +78,7 @@ class ImportPlan:
         return counts
 
     def generate_mapping_records(self) -> Iterator[RecordTuple]:
-        """Yield a record of MAPPING_CLASS for each record of the file whose id changes."""
+        """Yield a MAPPING_CLASS record for each imported record whose id changes."""
         if self.mapping_cluster is None:
             return
         positions = itertools.count()
@@ -86,7 +88,7 @@ class ImportPlan:
                 yield self.mapping_cluster, next(positions), 1, DOCUMENT, body
 
     def remap_class_clusters(self, original: ClassDefinition) -> ClassDefinition:
-        """Return a class with the new ids of its record clusters."""
+        """Return a copy of a class definition with the new record cluster ids."""
         definition = copy_class_with_clusters(original, map(self.rid_map.map_cluster_id, original.cluster_ids))
         if original.HasField("default_cluster_id"):
             definition.default_cluster_id = self.rid_map.map_cluster_id(original.default_cluster_id)
@@ -110,7 +112,7 @@ class ImportPlan:
             yield [SchemaChange(preserve=PreserveSection(section=section, json=text))]
 
     def build_preserved_sections(self) -> dict[str, bytes]:
-        """Return the sections that Quiesce only stores, as JSON by name, with the new ids."""
+        """Return the preserved sections as JSON by section name, translated to the new ids."""
         schema = self.survey.build_schema()
         raw_indexes = {
             index.definition.name: msgspec.Raw(self._rename_index_clusters(index))
@@ -118,7 +120,7 @@ class ImportPlan:
             if not can_regenerate_index_json(index, schema)
         }
         sections = dict(self.survey.preserved)
-        # Without the option, an export of Quiesce keeps the time zone that it names.
+        # Without the option, keep the time zone that Quiesce records in its own exports.
         if self.options.time_zone != "UTC":
             sections[TIME_ZONE_SECTION] = msgspec.json.encode(self.options.time_zone)
         if raw_indexes:
@@ -137,7 +139,7 @@ class ImportPlan:
         return format_json(JsonPairs(document.items())).encode()
 
     def _remap_section_ids(self, section: str, text: bytes) -> bytes:
-        """Return a preserved section with its record ids and cluster ids as they are after the import."""
+        """Translate the record ids and record cluster ids in a preserved section to the new ids."""
         converter = RecordConverter(self)
         content = parse_json(text)
         if section in _RID_LIST_SECTIONS:
@@ -149,10 +151,11 @@ class ImportPlan:
         return format_json(content).encode()
 
     def check_definitions(self, database_name: str) -> None:
-        """Check that a cluster would create the database.
+        """Simulate creating the database and its schema locally, to check that the cluster would accept them.
 
         Raises:
-            InvalidDatabaseName, InvalidSchemaChange, UnknownClass, DefinitionTooLarge: the error of the cluster.
+            InvalidDatabaseName, InvalidSchemaChange, UnknownClass, DefinitionTooLarge: the error that the cluster
+                would return.
         """
         simulated = build_new_database(database_name, 0, importing=True)
         for changes in self.build_schema_changes():
@@ -167,56 +170,49 @@ class ImportPlan:
             if len(text) > MAX_PRESERVED_BYTES:
                 raise FileUnusable(
                     file=self.survey.path,
-                    detail=f"section {section} has {len(text)} bytes, and the limit is {MAX_PRESERVED_BYTES}",
+                    detail=f"section {section} is {len(text)} bytes, which exceeds the limit of {MAX_PRESERVED_BYTES}",
                 )
 
 
 def _remap_manual_index_links(manual_index: Any, converter: RecordConverter) -> Any:
-    """Return a manual index with changed links. Its entries are documents."""
+    """Translate the links in a manual index to the new ids. Its entries are the documents in its `content` list."""
     if not isinstance(manual_index, JsonPairs):
         return manual_index
     checker = converter.link_checker
-    return JsonPairs(
-        (
-            key,
-            [
-                checker.walker.visit_document_links(
-                    converter.link_annotator.add_document_link_types(entry),
-                    lambda _, text: checker.remap_rid_text(text),
-                )
-                for entry in item
-            ],
-        )
-        if key == "content" and isinstance(item, list)
-        else (key, item)
-        for key, item in manual_index
-    )
+
+    def remap_entry(entry: Any) -> Any:
+        typed_entry = converter.link_annotator.add_document_link_types(entry)
+        return checker.walker.visit_document_links(typed_entry, lambda _, text: checker.remap_rid_text(text))
+
+    def remap_value(key: str, value: Any) -> Any:
+        if key == "content" and isinstance(value, list):
+            return [remap_entry(entry) for entry in value]
+        return value
+
+    return JsonPairs((key, remap_value(key, value)) for key, value in manual_index)
 
 
 def _remap_blob_clusters(schema_json: Any, map_cluster_id: Callable[[int], int]) -> Any:
-    """Return the section `schema` with the new ids of the record clusters for blobs."""
+    """Translate the `blob-clusters` list in the preserved `schema` section to the new record cluster ids."""
 
     def remap_entry(key: str, item: Any) -> Any:
         if key == "blob-clusters" and isinstance(item, list):
             return [JsonNumber(map_cluster_id(int(cluster_id))) for cluster_id in item]
         return _remap_blob_clusters(item, map_cluster_id) if key == "section" else item
 
-    return (
-        JsonPairs((key, remap_entry(key, item)) for key, item in schema_json)
-        if isinstance(schema_json, JsonPairs)
-        else schema_json
-    )
+    if not isinstance(schema_json, JsonPairs):
+        return schema_json
+    return JsonPairs((key, remap_entry(key, item)) for key, item in schema_json)
 
 
 class RecordConverter:
-    """Converts the records of the file for the import.
+    """Converts the file's records to the form in which they are stored.
 
-    Dates become numbers. Links get their types, and the new ids of their targets.
+    Date strings become numbers. Links get type codes, and are translated to the new record ids.
 
-    Args (of the constructor):
+    Args:
         plan: the file, and the new ids of its records.
-        remap_links: change links to records that get new ids. A check uses the ids of the file, so it does not need
-            this.
+        remap_links: translate the links. The check pass turns this off, because it works with the file's ids.
     """
 
     def __init__(self, plan: ImportPlan, *, remap_links: bool = True) -> None:
@@ -232,11 +228,11 @@ class RecordConverter:
         self.dates = DateConverter(types, load_time_zone(options.time_zone), survey.info.exporter_version)
 
     def convert(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
-        """Return the records to import, converted. They still have their ids from the file."""
+        """Convert a batch, dropping the records that are not imported. The records' own ids are not translated."""
         converted = self.dates.convert_dates(self.plan.survey.filter_imported_records(records))
         converted = self.link_annotator.add_link_types(converted)
         converted = check_and_remap_links(converted, self.link_checker, self._known_records)
-        # An export escapes every character that is not ASCII. So a record that a node has accepted may be too large.
+        # An export escapes all non-ASCII characters, which can push a previously valid record over the size limit.
         return [
             record._replace(body=minimize_json_escapes(record.body))
             if len(record.body) > RECORD_BYTES and record.kind == DOCUMENT
@@ -251,7 +247,7 @@ def build_rid_map_for_new_database(survey: ExportSurvey, options: ImportOptions)
         return RidMap(
             survey.rids, {cluster.id: cluster.id for cluster in survey.clusters}, dense=not options.preserve_rids
         )
-    # OrientDB's own record clusters keep their ids. Otherwise, OrientDB could not import an export of this database.
+    # OrientDB's built-in record clusters keep their ids, or OrientDB could not import an export of this database.
     clusters = {
         cluster.id: BUILTIN_CLUSTER_IDS[to_lower_case(cluster.name)]
         for cluster in survey.clusters
@@ -265,7 +261,7 @@ def build_rid_map_for_new_database(survey: ExportSurvey, options: ImportOptions)
 def add_unknown_clusters(
     rid_map: RidMap, max_dangling_positions: Mapping[int, int], used_cluster_ids: set[int]
 ) -> RidMap:
-    """Return a map that also gives free ids to the record clusters that only dangling links name."""
+    """Return a copy of `rid_map` that also assigns unused ids to record clusters that occur only in dangling links."""
     clusters = dict(rid_map.clusters)
     used = used_cluster_ids | set(clusters.values())
     for old in sorted(max_dangling_positions.keys() - clusters.keys()):
@@ -278,11 +274,12 @@ def add_unknown_clusters(
 
 
 def reserve_dangling_ids(plan: ImportPlan, max_dangling_positions: Mapping[int, int]) -> list[SchemaChange]:
-    """Return the schema changes that reserve all ids up to the greatest one that a dangling link names.
+    """Return the schema changes that reserve the targets of dangling links, so that no new record gets those ids.
 
     Args:
         plan: the plan of the import.
-        max_dangling_positions: the greatest position in a dangling link, by the file's cluster id.
+        max_dangling_positions: the highest position in a dangling link, by the file's cluster id. All positions up
+            to it are reserved.
     """
     changes = []
     for cluster, position in sorted(max_dangling_positions.items()):
@@ -301,7 +298,7 @@ _MAPPING_BODY = b'{"@class":"%b","key":"#%d:%d","value":"#%d:%d","@fieldTypes":"
 
 
 def build_rid_mapping_class(cluster_id: int) -> ClassDefinition:
-    """Return the definition of the class, as in engines from 3.2.30 on."""
+    """Return the definition of MAPPING_CLASS that OrientDB 3.2.30 and later use."""
     return ClassDefinition(
         name=MAPPING_CLASS,
         cluster_ids=[cluster_id],

@@ -13,33 +13,35 @@ from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER
 from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord
 from quiesce_core.records.links import DanglingLink
 
+_MAX_INVALID_RECORD_NOTES = 10
+
 
 class ImportProgress:
-    """Receives the progress of an import. The methods do nothing; override them."""
+    """Progress callbacks for an import. They do nothing by default; override the ones that you need."""
 
-    # Whether clients can see the imported records. None: the request was sent, and its outcome is not known.
+    # Whether clients can see the imported records. None if the outcome of the publish request is unknown.
     published: bool | None = False
 
     def on_survey_progress(self, fraction: float) -> None:
-        """The part of the file that the first pass has read, 0 to 1."""
+        """Called during the first pass with the fraction of the file read so far, from 0 to 1."""
 
     def on_survey_done(self, survey: ExportSurvey) -> None:
-        """The file is complete; `survey` describes its content."""
+        """Called after the first pass has read the whole file. `survey` describes its content."""
 
     def on_check_progress(self, fraction: float) -> None:
-        """The part of the file whose keys and links have been checked, 0 to 1. Nothing has been written yet."""
+        """Called with the fraction of the file whose keys and links have been checked, before anything is written."""
 
     def on_key_conflict(self, conflict: KeyConflict) -> None:
-        """Two records have the same key in a unique index."""
+        """Called when two records have the same key in a unique index."""
 
     def on_record_skipped(self, skipped: SkippedRecord) -> None:
-        """A record cannot be imported and is skipped."""
+        """Called when a record is skipped because it cannot be imported."""
 
     def on_records_written(self, records: int, total: int) -> None:
-        """`records` of `total` records have been written."""
+        """Called with the number of records written so far, out of `total`."""
 
     def on_cluster_done(self, name: str, records: int) -> None:
-        """All records of a record cluster have been read and sent."""
+        """Called when all records of a record cluster have been read and sent."""
 
 
 @dataclass(slots=True)
@@ -49,17 +51,16 @@ class ImportReport:
     database: str
     exporter_version: int
     engine_version: str
-    # The number of records by record cluster, without empty ones.
+    # The number of records in each non-empty record cluster.
     clusters: dict[str, int]
     classes: int
     indexes: int
     # Indexes whose definition is kept, but which Quiesce does not maintain.
     unmaintained_indexes: list[str]
     records: int
-    # OrientDB's own records, such as the schema record. Their content is in the other sections of the file.
+    # OrientDB's internal records, such as the schema record. Other sections of the file repeat their content.
     engine_records: int
-    # Records of the file that are not in the database, by record cluster: OrientDB's own, and those that options
-    # exclude.
+    # The number of records not imported, by record cluster: internal records, and records excluded by the options.
     left_out: dict[str, int]
     links: int
     dangling: int
@@ -67,32 +68,34 @@ class ImportReport:
     notes: list[str] = field(default_factory=list)
     dry_run: bool = False
     merged: bool = False
-    # Record clusters that have another id than in the file: old id to new id.
+    # The renumbered record clusters: {id in the file: new id}.
     moved_clusters: dict[int, int] = field(default_factory=dict)
-    # The error that the import would end with. Only a dry run sets it, and the next two.
+    # The error that the import would fail with. This field and the next two are set only by a dry run.
     error: QuiesceError | None = None
-    # Duplicate keys in unique indexes: their number, and the first of them.
+    # The total number of duplicate keys in unique indexes, and a list of the first ones.
     duplicate_keys: int = 0
     duplicate_keys_listed: list[KeyConflict] = field(default_factory=list)
     skipped: int = 0
     skipped_listed: list[SkippedRecord] = field(default_factory=list)
-    # Dates that the file contains as text: those that were converted, and those that stay text because their type is
-    # unclear or they cannot be read.
+    # The number of date strings that were converted.
     dates_converted: int = 0
+    # The number of date strings left as strings, because their type is unclear or they cannot be parsed.
     dates_kept: int = 0
-    # Only in a dry run: the number of values that OrientDB's own import changes or stops at, by description.
+    # Dry run only: the number of values that OrientDB's own importer alters or fails on, by description.
     fragile_values: dict[str, int] = field(default_factory=dict)
 
 
 def build_import_report(database: str, converter: RecordConverter, faults: ImportFaults) -> ImportReport:
-    """Return the report of an import or a dry run."""
+    """Build the report of an import or a dry run. `converter` must already have processed all records."""
     plan = converter.plan
     survey = plan.survey
     options = plan.options
     link_checker = converter.link_checker
     dates = converter.dates
     notes = [*survey.notes, *_collect_report_notes(converter)]
-    notes += [f"{invalid.record} cannot be imported: {invalid.reason}" for invalid in faults.invalid_records[:10]]
+    listed_records = faults.invalid_records[:_MAX_INVALID_RECORD_NOTES]
+    notes += [f"{invalid.record} cannot be imported: {invalid.reason}" for invalid in listed_records]
+
     return ImportReport(
         database=database,
         exporter_version=survey.info.exporter_version,
@@ -127,21 +130,23 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
 
 
 def _collect_report_notes(converter: RecordConverter) -> list[str]:
+    """Return the notes about ignored options, unsupported features, unmigrated links and date strings."""
     plan = converter.plan
     dates = converter.dates
     options = plan.options
     notes = [*options.without_effect, *describe_inactive_features(plan)]
     if not options.migrate_links and not plan.rid_map.is_identity:
         notes.append(
-            "record ids have changed and links have not (migrate-links is false): they may lead to other records"
+            "record ids changed but links were not updated (migrate-links is false), so links may point to the "
+            "wrong records"
         )
     if dates.converted_count:
         notes.append(
-            f"{format_amount(dates.converted_count, 'dates')} in text form read in the time zone {options.time_zone}"
+            f"converted {format_amount(dates.converted_count, 'dates')} from text using time zone {options.time_zone}"
         )
     if dates.unconverted_count:
         notes.append(
-            f"{format_amount(dates.unconverted_count, 'texts')} kept as text, although a date is possible: "
+            f"left {format_amount(dates.unconverted_count, 'values')} as text despite a date format or date type: "
             f"{', '.join(dates.unconverted_paths)}"
         )
     return notes

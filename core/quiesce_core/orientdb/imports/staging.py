@@ -1,6 +1,6 @@
-"""Where an import writes before clients may see it: a hidden database, or hidden record clusters of an existing one.
+"""The staging area that hides an unfinished import: a new database, or new record clusters in an existing one.
 
-Both have the same steps, so the importer loads, publishes and rolls back in one way.
+Both kinds have the same methods, so the importer uses the same code to load, publish and roll back either one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quiesce_core.orientdb.imports.plan import (
 if TYPE_CHECKING:
     from quiesce.client import AsyncClient
 
-# The last step of a merge adds its records to the indexes, and may wait behind other changes of the schema.
+# Publishing a merge adds its records to the indexes, and may have to wait for other schema changes.
 PUBLISH_TIMEOUT_S = 600.0
 
 
@@ -52,7 +52,7 @@ class StagedDatabase:
         return plan
 
     async def publish(self, plan: ImportPlan, reserved_ids: list[SchemaChange]) -> None:
-        """Show the database to clients."""
+        """Reserve the targets of dangling links, and make the database visible to clients."""
         if reserved_ids:
             await self.client.raw.alter_schema(self.database, reserved_ids)
         replaces = self.final_name if plan.options.replace_empty else ""
@@ -66,8 +66,8 @@ class StagedDatabase:
     async def drop(self) -> None:
         """Drop the unfinished database, which no client has seen.
 
-        Compare the id, not only the name: another import with --discard-unfinished may have dropped this database. The
-        database that has the name now then belongs to that import, and may be published.
+        The id is checked first, because another import with --discard-unfinished may have dropped this database and
+        reused its name. That import's database, which may already be published, must not be dropped.
         """
         if self._database_id is None:
             return
@@ -83,7 +83,7 @@ class StagedMerge:
     database: str
     merge: DatabaseMerge
     clusters: MergeClusters
-    # Empty until the database has answered.
+    # Empty until `create` learns which ids the database assigned.
     _ids_by_name: dict[str, int] = field(default_factory=dict)
 
     async def create(self) -> ImportPlan:
@@ -91,7 +91,7 @@ class StagedMerge:
         try:
             definition = await self.client.raw.alter_schema(self.database, self.clusters.build_changes())
         except QuiesceError:
-            # Perhaps only the answer was lost.
+            # The request may have been applied, with only the response lost.
             definition = await self.client.raw.get_definition(self.database)
             if len(self.clusters.find_hidden_ids(definition)) < len(self.clusters.definitions):
                 raise
@@ -99,11 +99,11 @@ class StagedMerge:
         return self.merge.build_plan(self.clusters, self._ids_by_name)
 
     async def publish(self, plan: ImportPlan, reserved_ids: list[SchemaChange]) -> None:
-        """Publish all changes at once.
+        """Publish the records and all schema changes in a single request.
 
         Raises:
-            DuplicateKey: a key was written to the database in the meantime. Nothing has changed.
-            InvalidSchemaChange: the records are too many for an existing index. Nothing has changed.
+            DuplicateKey: a client wrote a conflicting key after the check. Nothing was changed.
+            InvalidSchemaChange: there are too many records to add to an existing index. Nothing was changed.
             FailedAfterChange: the records are published, but a large new index could not be built.
         """
         changes = [*self.merge.build_publish_changes(self.clusters, plan), *reserved_ids]
@@ -118,7 +118,7 @@ class StagedMerge:
         return all(self._ids_by_name[name] in existing_ids for name in self.clusters.published_names)
 
     async def drop(self) -> None:
-        """Drop the record clusters that this merge created. Another id shows that a later merge has taken a name."""
+        """Drop the record clusters that this merge created. Ids are compared, in case a later merge reused a name."""
         hidden_ids = self.clusters.find_hidden_ids(await self.client.raw.get_definition(self.database))
         own_ids = self._ids_by_name or hidden_ids
         if names := [name for name, cluster_id in hidden_ids.items() if own_ids[name] == cluster_id]:

@@ -1,10 +1,15 @@
-"""The archive: the committed changes of one cluster, as numbered change files in a repository. It needs no cluster.
+"""The archive: a cluster's committed changes, stored as numbered change files in a repository.
 
-Each file begins at the position at which the file before it ends, and has the digest of that file. The name is the
-fence: only one writer can create the next number. Files are never changed or merged. See docs/formats/archive.md.
+It is the counterpart of PostgreSQL's WAL archive. The coordinator's archiver appends to it, and restores, recoveries
+and standbys read it. Reading needs no running cluster. Each file covers a *span* of log positions, and 1,000
+consecutive files form a *group*, which shares a folder.
 
-outline.py says what an archive covers, history.py finds statements and records, and maintenance/archive_upkeep.py
-repairs, copies and prunes it.
+The files form a hash chain: each starts at the position where the previous file ends, and contains that file's digest.
+Competing writers are fenced by the file name, because only one of them can create the next number. Files are never
+modified or merged. See docs/formats/archive.md.
+
+outline.py computes what an archive covers, history.py finds statements and records in it, and
+maintenance/archive_upkeep.py repairs, copies and prunes it.
 """
 
 from __future__ import annotations
@@ -43,13 +48,13 @@ from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.manifest import Count, Manifest, Time
 
 Result = TypeVar("Result")
-# Nearly all headers are shorter.
+# The size of the first read for a header. Nearly all headers are shorter.
 _HEADER_GUESS_BYTES = 2 << 10
-# After a longer pause, a writer looks for the end again. Retention may have freed the next name in the meantime.
+# After a longer pause, a writer checks the end again, because retention may have freed the next name in the meantime.
 _MAX_WRITER_PAUSE_MS = 600_000
 # Enough for the groups that have no summary yet.
 _MAX_CACHED_HEADERS = 5_000
-# The repositories whose keys this process has locked, each with its own slot at that time.
+# (repository location, key slot in use) for each repository whose key objects this process has locked.
 _LOCKED_KEY_SLOTS: set[tuple[str, str]] = set()
 _get_position = attrgetter("position")
 _get_index_and_number = attrgetter("index", "number")
@@ -58,8 +63,8 @@ _get_index_and_number = attrgetter("index", "number")
 class ArchiveEnd(msgspec.Struct, frozen=True):
     """The last file of an archive. The archive reaches `position`, and no later change has a time before `time_ms`.
 
-    `written_ms` is on the archiver's clock. Both times are Unix milliseconds. If the last file is damaged and its
-    end was not recorded, `digest` is empty, and position and times are those of the last undamaged file.
+    `written_ms` is from the archiver's clock. Both times are Unix milliseconds. If the last file is damaged and its
+    end was not recorded, `digest` is empty, and the position and times come from the last intact file.
     """
 
     number: Count
@@ -81,12 +86,14 @@ def list_archived_timelines(repository: Repository) -> list[str]:
 
 
 class Archive:
-    """The change files of one timeline of a cluster in one repository. Several threads may use it at the same time.
+    """The change files of one timeline in one repository. This class is thread-safe.
 
-    Every method may raise RepositoryUnusable, and those that write also RepositoryFull. A reader first pins the
-    snapshot from which it starts, with `pin_while_reading`. Retention then keeps all later files. A long-lived object
-    remembers headers, and needs fewer requests. `clock` returns Unix milliseconds. `on_read` is called before each
-    file is read, in any thread, and may raise an error to stop a search.
+    A reader should first pin its base snapshot with `pin_while_reading`, so that retention keeps all later files.
+    Reuse an instance where possible, because it caches headers. Every method may raise RepositoryUnusable, and
+    writing methods may also raise RepositoryFull.
+
+    `clock` returns Unix milliseconds. `on_read` is called before each file is read, from any thread, and may raise an
+    error to abort a search.
     """
 
     def __init__(
@@ -97,18 +104,25 @@ class Archive:
         *,
         on_read: Callable[[], object] = lambda: None,
     ) -> None:
+        """Create a handle for a timeline's change files, without any I/O.
+
+        `clock` returns Unix milliseconds. `on_read` is called before each file is read, and may raise to cancel.
+        """
         self.repository = repository
         self.timeline_id = timeline_id
         self.folder = archive_format.format_archive_folder(timeline_id)
         self._clock = clock
         self._on_read = on_read
+        # The number of the last change file to which this instance applied the object lock.
         self._locked_number = -1
+        # The object name of the last end marker that this instance wrote, so that the next one can replace it.
         self._end_marker = ""
-        # A writer sets this if the clocks of the nodes are behind its own. Late changes look the same in a file.
+        # The writer sets this if the nodes' clocks are behind its own. The timestamps alone cannot show that, because
+        # changes that are archived late look the same.
         self.are_nodes_behind = False
-        # Gets the header of each file that this object has stored.
+        # Called with the header of each file that this instance stores.
         self.on_stored: Callable[[ChangeFileHeader], object] = lambda _: None
-        # By the name and the length of their objects.
+        # The header cache, keyed by object name and size.
         self.headers: dict[tuple[str, int], archive_format.ObjectHeader] = {}
 
     def open_other(self, timeline_id: str) -> Archive:
@@ -118,33 +132,37 @@ class Archive:
     # --- writing
 
     def start(self, position: ChangePosition, time_ms: int) -> ArchiveEnd:
-        """Write the first file. The archive will have the changes after `position`, whose time is `time_ms`.
+        """Create the archive with an empty first file. It will cover the changes after `position` (at `time_ms`).
 
         Raises:
-            ArchiveAdvanced: the archive has files. Continue after `read_end`.
+            ArchiveAdvanced: the archive already exists. Continue from `read_end`.
         """
         if self.read_end() is not None:
             raise reasons.archive_advanced(repository=self.repository.location, number=0)
         number = archive_format.list_group_numbers(self.read_first_group()).start
         self._delete_summaries_from(number)
-        return self._write_file(ArchiveEnd(number - 1, position, time_ms, 0, ""), position, time_ms)
+        origin = ArchiveEnd(number=number - 1, position=position, time_ms=time_ms, written_ms=0, digest="")
+        return self._write_file(origin, position, time_ms)
 
     def append(self, end: ArchiveEnd, changes: Sequence[Change], until: ChangePosition, time_ms: int) -> ArchiveEnd:
-        """Write all changes after `end`, up to `until`, and return the new end. They are then durable and locked.
+        """Archive all changes after `end` up to `until`, and return the new end once they are durable and locked.
 
-        No later change may have a time before `time_ms`. Without changes, the file says that time has passed. After any
-        error, a part of the changes may be stored. The same call then raises ArchiveAdvanced.
+        The caller guarantees that no later change has a time before `time_ms`. If `changes` is empty, the file just
+        records that time has passed. After an error, some of the changes may have been stored, and repeating the call
+        then raises ArchiveAdvanced.
 
         Raises:
-            ArchiveAdvanced: another writer was first. Continue after `read_end`.
+            ArchiveAdvanced: another writer appended first. Continue from `read_end`.
         """
-        # Plain tuples, because the archiver shares its processors with the writes that it archives.
+        # Plain tuples save CPU time, which the archiver shares with the writes that it archives.
         positions = list(map(_get_index_and_number, map(_get_position, changes)))
         if positions != sorted(positions) or (positions and not end.position < positions[0] <= positions[-1] <= until):
             raise ValueError(f"the changes are not in order after {end.position}, up to {until}")
         self._prepare_append(end)
         if changes:
             self.prepare_keys()
+
+        # Split into files of at most FILE_BYTES, but never between two changes at the same position.
         messages = list(map(Change.SerializeToString, changes))
         first = 0
         size = 0
@@ -162,34 +180,37 @@ class Archive:
         """Record that the changes after `end`, up to `until`, are lost. `time_ms` is the time of `until`, or later.
 
         Raises:
-            ArchiveAdvanced: another writer was first. Continue after `read_end`.
+            ArchiveAdvanced: another writer appended first. Continue from `read_end`.
         """
         self._prepare_append(end)
         return self._write_file(end, until, time_ms, gap=reason or "the reason is unknown")
 
     def prepare_keys(self) -> None:
-        """Call this before changes are written. After a rotation, the old master key may be known to others."""
+        """Reload and lock the keys before changes are written. A master key that was rotated out may be compromised."""
         repository = self.repository
         repository.reload_rotated_keys()
         if repository.encrypted is None or repository.locking is None:
             return
-        # The next snapshot locks the keys, too. But the files until then need them.
-        if (slot := (repository.location, repository.encrypted.keyring.slot)) not in _LOCKED_KEY_SLOTS:
+        # The next snapshot also locks the keys, but the change files written until then already depend on them.
+        slot = (repository.location, repository.encrypted.keyring.slot)
+        if slot not in _LOCKED_KEY_SLOTS:
             for name in list_format_and_key_objects(repository):
                 repository.lock_object(name)
             _LOCKED_KEY_SLOTS.add(slot)
 
     def _prepare_append(self, end: ArchiveEnd) -> None:
-        if abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS and (self.find_last_number() or 0) > end.number:
+        """Check that `end` is not stale, and clean up if another writer wrote the last file."""
+        was_paused = abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS
+        if was_paused and (self.find_last_number() or 0) > end.number:
             raise reasons.archive_advanced(repository=self.repository.location, number=end.number + 1)
         if self._locked_number != end.number:
-            # The writer of that file may have died before it locked the file.
+            # The previous writer may have crashed before it locked its last file.
             if self.has_file(end.number):
                 self.lock_file(end.number)
             self._delete_summaries_from(end.number + 1)
 
     def _delete_summaries_from(self, number: int) -> None:
-        """If the last files were lost, new files get their numbers. The old summaries would hide the gap."""
+        """Delete stale summaries. If new files reuse the numbers of lost files, these summaries would hide the gap."""
         for group in self.list_summarized_groups(archive_format.get_group(number)):
             self.repository.objects.delete(archive_format.format_summary_name(self.timeline_id, group))
 
@@ -202,11 +223,19 @@ class Archive:
         messages: Sequence[bytes] = (),
         gap: str = "",
     ) -> ArchiveEnd:
-        """Write the next file. `messages` are the encoded `changes`."""
+        """Write the file that follows `end` and reaches `until`, and return the new end of the archive.
+
+        `messages` are the serialized `changes`. A non-empty `gap` is the reason why this file's changes were lost.
+
+        Raises:
+            ArchiveAdvanced: another writer already created a file with this number.
+        """
         if until < end.position:
             raise ValueError(f"the archive cannot go back from {end.position} to {until}")
         until_ms = max(end.time_ms, time_ms, changes[-1].time_ms if changes else 0)
         written_ms = self._clock()
+
+        # Events (checkpoints, clock jumps, demotions and promotions) are stored in the header, not among the changes.
         events = [change for change in changes if change.HasField("event")]
         if events:
             messages = [data for change, data in zip(changes, messages, strict=True) if not change.HasField("event")]
@@ -218,47 +247,41 @@ class Archive:
             until=until,
             until_ms=until_ms,
             gap=gap,
-            checkpoints=tuple(
-                ArchivedCheckpoint(change.position.index, change.event.checkpoint_log_time_ms, change.time_ms)
-                for change in events
-                if change.event.checkpoint_log_time_ms
-            ),
-            clock_jumps=tuple(
-                ClockJump(change.event.clock_before_ms, change.event.clock_after_ms, change.event.clock_jumped)
-                for change in events
-                if change.event.clock_before_ms
-            ),
+            checkpoints=_extract_checkpoints(events),
+            clock_jumps=_extract_clock_jumps(events),
             skewed_ms=((end.time_ms, until_ms),) if is_skewed else (),
         )
-        demotions = [ChangePosition.from_message(change.position) for change in events if change.event.demoted]
+
+        content, secrets = archive_format.separate_secrets(changes, messages)
         header, data = archive_format.encode_object(
             ChangeFileHeader,
-            *archive_format.separate_secrets(changes, messages),
-            cluster_id=self.timeline_id,
+            content,
+            secrets,
+            timeline_id=self.timeline_id,
             number=end.number + 1,
             previous=end.digest,
             span=span,
             written_ms=written_ms,
             changes_by_minute=archive_format.count_changes_by_minute(changes),
-            **({"demotions": demotions} if demotions else {}),
-            **({"promoted": True} if any(change.event.promoted for change in events) else {}),
+            **_extract_role_fields(events),
         )
         if not self.put_file(ChangeFile(header, data)):
             raise reasons.archive_advanced(repository=self.repository.location, number=header.number)
-        self.record_end(new_end := ArchiveEnd.from_header(header))
+        new_end = ArchiveEnd.from_header(header)
+        self.record_end(new_end)
         return new_end
 
     def record_end(self, end: ArchiveEnd) -> None:
-        """Store the end apart from the files. Otherwise an archive that has lost its last files would look complete."""
+        """Write an end marker. Without one, an archive that lost its last files would look complete."""
         ends = self.open_end_markers(archive_format.get_group(end.number))
         previous_name = self._end_marker
         self._end_marker = ends.add(f"{end.number:012}", end)
-        # In a bucket with locks, a deletion frees nothing. The other markers go with their group.
+        # In a locked bucket, deleting frees no space. Leftover markers are deleted together with their group.
         if previous_name and self.repository.locking is None:
             ends.remove(previous_name)
 
     def put_file(self, file: ChangeFile) -> bool:
-        """Store and lock a file. Return False, without any change, if its number is taken."""
+        """Store and lock a file. If its number is already taken, change nothing and return False."""
         name = self.format_name(file.header.number)
         if not self.repository.objects.put_if_absent(name, self._adapt_file(file).data):
             return False
@@ -273,15 +296,15 @@ class Archive:
         self.lock_file(file.header.number)
 
     def _adapt_file(self, file: ChangeFile) -> ChangeFile:
-        """Return a file as it is valid in this repository: a plain one has no secrets. All writes and reads use this.
+        """Erase a file's secrets if this repository is unencrypted. All reads and writes go through this method.
 
-        Reads need it because anyone who can write to a plain repository can forge its files. A copy or a repair must
-        not carry a forged administrator into an encrypted repository.
+        Reads need it because anyone with write access to an unencrypted repository can forge its files. A copy or a
+        repair must not carry a forged administrator into an encrypted repository.
         """
         return file if self.repository.encrypted else file.erase_secrets()
 
     def lock_file(self, number: int) -> None:
-        """Lock a file, if the repository has locks."""
+        """Lock a file, if the repository uses object lock."""
         self.repository.lock_object(self.format_name(number))
         self._locked_number = number
 
@@ -300,13 +323,13 @@ class Archive:
         return True
 
     def open_end_markers(self, group: int) -> markers.MarkerStore[ArchiveEnd]:
-        """Return what `record_end` has stored for the files of a group."""
+        """Open the markers that `record_end` wrote for the files of a group."""
         return markers.MarkerStore(
             self.repository.objects, ArchiveEnd, f"{storage.ARCHIVE_ENDS}/{self.folder}/{group:09}"
         )
 
     def read_recorded_end(self, first_group: int) -> ArchiveEnd | None:
-        """Return the latest end that a writer has recorded. Its file may be lost."""
+        """Return the newest readable end marker, or None. The file that it describes may be lost."""
         for group in reversed(self.list_groups(first_group, storage.ARCHIVE_ENDS)):
             ends = self.open_end_markers(group)
             for name, _ in sorted(ends.list_names(), reverse=True):
@@ -316,7 +339,7 @@ class Archive:
         return None
 
     def read_first_group(self) -> int:
-        """Return the group with which the archive begins. Retention has deleted the groups before it, or is at work."""
+        """Return the first group of the archive. Retention has deleted all earlier groups, or is deleting them."""
         starts = markers.open_archive_starts(self.repository.objects, self.folder)
         first_group = 0
         for name, _ in starts.list_names():
@@ -333,66 +356,75 @@ class Archive:
         return sorted(group for group in groups if group is not None and group >= first_group)
 
     def list_summarized_groups(self, first_group: int) -> list[int]:
-        """Return the groups that have a summary, in order. If the last groups are lost, only this shows them."""
+        """Return the groups that have a summary, in order. This also reveals lost groups at the end of the archive."""
         infos = self.repository.objects.list_objects(f"{storage.SUMMARIES}/{self.folder}")
         groups = (archive_format.parse_summary_group(info.name) for info in infos)
         return sorted(group for group in groups if group is not None and group >= first_group)
 
     def list_files(self, group: int) -> dict[int, int]:
-        """Return the lengths in bytes of the files of a group, by ascending number."""
+        """Map the number of each file in a group to its size in bytes, in ascending order."""
         return {number: info.size for number, info in self.list_file_objects(group).items()}
 
     def list_file_objects(self, group: int) -> dict[int, storage.ObjectInfo]:
-        """Return the listing of the files of a group, by ascending number."""
+        """Map the number of each file in a group to its listing entry, in ascending order."""
         infos = self.repository.objects.list_objects(archive_format.format_group_name(self.timeline_id, group))
-        parsed = ((archive_format.parse_change_file_name(info.name), info) for info in infos)
-        return dict(sorted((name[1], info) for name, info in parsed if name is not None))
+        infos_by_number = {}
+        for info in infos:
+            if (parsed := archive_format.parse_change_file_name(info.name)) is not None:
+                _, number = parsed
+                infos_by_number[number] = info
+        return dict(sorted(infos_by_number.items()))
 
     def list_range(self, numbers: range) -> Iterator[tuple[int, int]]:
-        """Yield the number and the length of each file in a range. A forged end may make the range huge."""
+        """Yield `(number, size)` for each existing file in a range, which may be huge if an end marker was forged."""
         for group in self.list_groups(archive_format.get_group(numbers.start)):
             if group <= archive_format.get_group(numbers.stop - 1):
-                yield from (entry for entry in self.list_files(group).items() if entry[0] in numbers)
+                yield from ((number, size) for number, size in self.list_files(group).items() if number in numbers)
 
     def iter_numbers_backwards(self) -> Iterator[int]:
-        """Yield the numbers of the files that exist, the last one first."""
+        """Yield the numbers of the existing files in descending order."""
         for group in reversed(self.list_groups(self.read_first_group())):
             yield from reversed(self.list_files(group))
 
     def find_last_number(self) -> int | None:
-        """Return the number of the last file, None if there is no file."""
+        """Return the number of the last file, or None if there are no files."""
         return next(self.iter_numbers_backwards(), None)
 
     def read_end(self) -> ArchiveEnd | None:
-        """Return the end of the archive, None if it never had files.
+        """Return the point from which a writer must continue, or None if the archive never had any files.
 
-        Lost files count, so that a writer never uses their numbers again: a copy may still have them.
+        This is the recorded end marker, unless a newer file exists. Lost and damaged files are included, so that a
+        writer never reuses their numbers: a copy of the repository may still contain them.
 
         Raises:
-            DamagedObject: no file can be read.
+            DamagedObject: no file is readable.
         """
-        last_number = 0
-        last_damage = None
-        recorded = self.read_recorded_end(self.read_first_group())
+        newest_damaged_number = 0
+        newest_damage = None
+        recorded_end = self.read_recorded_end(self.read_first_group())
         for number in self.iter_numbers_backwards():
-            if recorded and recorded.number >= number and not last_damage:
-                return recorded
+            if recorded_end and recorded_end.number >= number and newest_damage is None:
+                return recorded_end
             try:
                 end = ArchiveEnd.from_header(self.read_file(number).header)
             except DamagedObject as damage:
-                if last_damage is None:
-                    last_number = number
-                    last_damage = damage
-            else:
-                return msgspec.structs.replace(end, number=last_number, digest="") if last_damage else end
-        if last_damage:
-            raise last_damage
-        return recorded
+                if newest_damage is None:
+                    newest_damaged_number = number
+                    newest_damage = damage
+                continue
+            if newest_damage is None:
+                return end
+            # Continue at the position of this intact file, but after the numbers of the damaged files.
+            return msgspec.structs.replace(end, number=newest_damaged_number, digest="")
+
+        if newest_damage is not None:
+            raise newest_damage
+        return recorded_end
 
     # --- reading objects
 
     def read_file(self, number: int) -> ChangeFile:
-        """Return a change file. Raises DamagedObject if it is missing, was changed, or belongs to another name."""
+        """Read and verify a change file. Raises DamagedObject if it is missing, modified, or under the wrong name."""
         return self._adapt_file(ChangeFile(*self.read_object(self.format_name(number), number, ChangeFileHeader)))
 
     def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
@@ -403,10 +435,12 @@ class Archive:
             return self._check_identity(archive_format.decode_object(header_type, data), number), data
 
     def read_header(self, name: str, number: int, header_type: type[Header], size: int | None = None) -> Header:
-        """Return only the header of an object. With the `size` of a listing, it notices a cut object, and is cached.
+        """Read only the header of a change file or a summary.
+
+        If the object's `size` from a listing is given, truncation is detected and the header is cached.
 
         Raises:
-            DamagedObject: the object is missing, its header was changed, or it belongs to another name.
+            DamagedObject: the object is missing or under the wrong name, or its header was modified.
         """
         if isinstance(cached := self.headers.get((name, size or 0)), header_type):
             return cached
@@ -426,21 +460,21 @@ class Archive:
         self.headers[name, size] = header
 
     def _check_identity(self, header: Header, number: int) -> Header:
-        if (header.cluster_id, header.number) != (self.timeline_id, number):
-            raise MalformedObject(f"it is number {header.number} of cluster {header.cluster_id}")
+        if (header.timeline_id, header.number) != (self.timeline_id, number):
+            raise MalformedObject(f"its header identifies it as number {header.number} of cluster {header.timeline_id}")
         return header
 
     def _retry_after_rotation(self, read: Callable[[], Result]) -> Result:
         try:
             return read()
         except DamagedObject:
-            # Another thread may have reloaded the keys already, so the read is repeated in any case.
+            # Retry even if this call finds no new keys, because another thread may already have reloaded them.
             self.repository.reload_rotated_keys()
             return read()
 
     @contextlib.contextmanager
     def report_damage(self, name: str) -> Iterator[None]:
-        """Raise DamagedObject if the block finds that an object is missing or malformed."""
+        """Convert a missing-file or malformed-object error in the block to DamagedObject for object `name`."""
         try:
             yield
         except FileNotFoundError:
@@ -449,7 +483,7 @@ class Archive:
             raise self.repository.build_damage_error(name, error) from error
 
     def run_for_files(self, read: Callable[[int], Result], numbers: Iterable[int]) -> Generator[Result]:
-        """Yield what `read` returns for each number. It runs ahead in threads, bounded by the lengths of the files."""
+        """Yield `read(number)` for each number, in order. Threads read ahead, limited by the total file size."""
         list_files = functools.lru_cache(1)(self.list_files)
         requests = ((number, list_files(archive_format.get_group(number)).get(number, 0)) for number in numbers)
         return run_ahead(read, requests, self.repository.location)
@@ -466,13 +500,13 @@ class Archive:
     ) -> Generator[Change]:
         """Yield all changes after a position, up to and including `until` (default: the end), in bounded memory.
 
-        Hidden changes are included. With `database_id`, only those of one database are returned. `with_secrets` adds
-        `AccountChange.secret`, unless the file has come through a plain repository.
+        Hidden changes are included. `database_id` restricts the result to one database. `with_secrets` fills in
+        `AccountChange.secret`, unless the file passed through an unencrypted repository.
 
         Raises:
-            ChangesNotArchived: the archive begins after `after`, or ends before `until`. Raised before any change.
-            ArchiveGap: the archive has a gap between the positions.
-            DamagedObject: a file between the positions is missing, was changed, or does not follow the one before it.
+            ChangesNotArchived: the archive does not cover the range. This is raised before any change is yielded.
+            ArchiveGap: the archive has a gap in the range.
+            DamagedObject: a file in the range is missing, was modified, or does not follow the previous file.
         """
         with closing(self.read_files(self.find_files(after, until))) as files:
             for file in files:
@@ -481,27 +515,27 @@ class Archive:
                 yield from select_changes(changes, file.header.span, after, until, database_id)
 
     def has_data_changes(self, after: ChangePosition, until: ChangePosition | None = None) -> bool:
-        """Return whether a database has changed between two positions. Raises the errors of `read_changes`."""
+        """Return whether any database changed between two positions. Raises the same errors as `read_changes`."""
         with closing(self.read_changes(after, until)) as changes:
             return not all(change.HasField("account") for change in changes)
 
     def decode_with_secrets(self, file: ChangeFile) -> Iterator[Change]:
-        """Like `decode_changes`, with `AccountChange.secret` unless the file has come through a plain repository."""
+        """Like `decode_changes`, but fill in `AccountChange.secret` unless the file's secrets were erased."""
         with self.report_damage(self.format_name(file.header.number)):
             secrets = iter(file.decode_secrets())
         for change in self.decode_changes(file):
             if change.HasField("account"):
-                # This also overwrites a secret in the frame, which only a forged file has.
+                # This also overwrites any secret inside the frame, which can occur only in a forged file.
                 change.account.secret = next(secrets, b"")
             yield change
 
     def check_base(self, snapshot: Manifest) -> None:
-        """Raise ChangesDoNotFit if a snapshot is of another timeline than the changes at its position."""
+        """Raise ChangesDoNotFit if a snapshot and the changes at its position belong to different timelines."""
         if snapshot.checkpoint_log_time_ms:
             index = snapshot.log_position.index
             numbers = self.find_files(ChangePosition(index - 1), ChangePosition(index))
             if not any(self.read_file_header(number).span.find_checkpoint(snapshot) for number in numbers):
-                detail = "the archive does not have its checkpoint, so it is of another timeline"
+                detail = "the archive does not contain its checkpoint, so the snapshot belongs to another timeline"
                 raise reasons.changes_do_not_fit(snapshot_id=snapshot.snapshot_id, detail=detail)
 
     def read_file_header(self, number: int, size: int | None = None) -> ChangeFileHeader:
@@ -510,13 +544,14 @@ class Archive:
 
     @contextlib.contextmanager
     def explain_damage(self, snapshot: Manifest) -> Iterator[None]:
-        """If the block meets a damaged file, raise ArchiveDamaged with the last position that a snapshot reaches."""
+        """Convert DamagedObject in the block to ArchiveDamaged, with the last position restorable from `snapshot`."""
         try:
             yield
         except ObjectArchived:
             raise
         except DamagedObject as damage:
             position = ChangePosition(snapshot.log_position.index)
+            # Follow the files from the snapshot up to the first problem.
             with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
                 self.check_base(snapshot)
                 first = self.find_files(position, ChangePosition(position.log_index + 1, 0)).start
@@ -532,7 +567,7 @@ class Archive:
             yield from archive_format.decode_changes(file.decode_messages())
 
     def read_files(self, numbers: range) -> Generator[ChangeFile]:
-        """Yield successive files, forwards or backwards. Raises DamagedObject, also if they do not form a chain."""
+        """Yield consecutive files, forwards or backwards. Raises DamagedObject for a bad file or a broken chain."""
         neighbour: ChangeFileHeader | None = None
         with closing(self.run_for_files(self.read_unpruned_file, numbers)) as files:
             for file in files:
@@ -550,13 +585,13 @@ class Archive:
             if archive_format.get_group(number) >= self.read_first_group():
                 raise
         target = f"change file {number}"
-        detail = "retention has just deleted it. Try again"
+        detail = "it was just deleted by retention. Try again"
         raise reasons.changes_not_archived(repository=self.repository.location, target=target, detail=detail)
 
     def check_chain(self, earlier: ChangeFileHeader, later: ChangeFileHeader) -> None:
-        """Raise DamagedObject unless a file was written after the other one."""
+        """Raise DamagedObject unless `later` directly follows `earlier` in the hash chain."""
         if later.previous != earlier.digest or later.span.after != earlier.span.until:
-            detail = f"it was not written after file {earlier.number}: one of the two was replaced"
+            detail = f"it does not follow file {earlier.number}, so one of the two was replaced"
             raise self.repository.build_damage_error(self.format_name(later.number), detail)
 
     def refuse_gap(self, span: ArchiveSpan) -> None:
@@ -591,14 +626,14 @@ class Archive:
         return range(first.number, last.number + 1)
 
     def find_position(self, time_ms: int) -> ChangePosition:
-        """Return the last position before the first change that is later than a time, in Unix milliseconds.
+        """Convert a time in Unix milliseconds to a log position: the last position before any later change.
 
-        So a snapshot that was taken up to that time is not after the result.
+        Choosing the last such position ensures that no snapshot taken up to that time lies after the result.
 
         Raises:
-            ChangesNotArchived: the archive begins after the time, or has no later time.
+            ChangesNotArchived: the archive begins after that time, or does not extend beyond it.
             ArchiveGap: the time is in a gap.
-            DamagedObject: the file with this time is damaged.
+            DamagedObject: the file that covers the time is damaged.
         """
         search = _FileSearch(self)
         header = search.find_file(lambda span: span.until_ms > time_ms, format_time(time_ms))
@@ -611,8 +646,35 @@ class Archive:
         return header.span.until
 
 
+def _extract_checkpoints(events: Sequence[Change]) -> tuple[ArchivedCheckpoint, ...]:
+    return tuple(
+        ArchivedCheckpoint(change.position.index, change.event.checkpoint_log_time_ms, change.time_ms)
+        for change in events
+        if change.event.checkpoint_log_time_ms
+    )
+
+
+def _extract_clock_jumps(events: Sequence[Change]) -> tuple[ClockJump, ...]:
+    return tuple(
+        ClockJump(change.event.clock_before_ms, change.event.clock_after_ms, change.event.clock_jumped)
+        for change in events
+        if change.event.clock_before_ms
+    )
+
+
+def _extract_role_fields(events: Sequence[Change]) -> dict[str, object]:
+    """Return the header fields for demotions and a promotion. They are omitted if there were none."""
+    fields: dict[str, object] = {}
+    demotions = [ChangePosition.from_message(change.position) for change in events if change.event.demoted]
+    if demotions:
+        fields["demotions"] = demotions
+    if any(change.event.promoted for change in events):
+        fields["promoted"] = True
+    return fields
+
+
 def format_restore_command(repository: Repository, snapshot: Manifest, position: ChangePosition) -> str:
-    """Return the command that restores a position, even if the repository has several timelines."""
+    """Return a command that restores a position, and is unambiguous even if the repository has several timelines."""
     options = ["--at", str(position), "--repository", repository.location, "--data", "restored"]
     return shlex.join(["quiesce", "restore", snapshot.snapshot_id, *options])
 
@@ -624,7 +686,7 @@ def select_changes(
     until: ChangePosition | None,
     database_id: int | None,
 ) -> Iterator[Change]:
-    """Return those changes of a span that are after `after`, up to `until`, and of the database if one is given."""
+    """Filter the changes of a span to the positions after `after` up to `until`, and optionally to one database."""
     last = span.until if until is None else until
     if span.after < after or last < span.until:
         changes = (change for change in changes if after < ChangePosition.from_message(change.position) <= last)
@@ -632,7 +694,7 @@ def select_changes(
 
 
 class _FileSearch:
-    """A binary search in the headers of change files. It uses no summaries, and passes over damaged files."""
+    """A binary search over the headers of change files. It does not use summaries, and skips damaged files."""
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
@@ -646,10 +708,13 @@ class _FileSearch:
     def find_file(
         self, is_reached: Callable[[ArchiveSpan], bool], target: str, *, last: bool = False
     ) -> ChangeFileHeader:
-        """Return the first undamaged file that reaches the target, or with `last` the last file if it does.
+        """Return the header of the first intact file whose span satisfies `is_reached`.
+
+        With `last`, only the last file of the archive is considered. `target` describes the position or time that is
+        being searched for, for error messages.
 
         Raises:
-            ChangesNotArchived, DamagedObject: there is none.
+            ChangesNotArchived, DamagedObject: there is no such file.
         """
 
         def is_past(number: int) -> bool:
@@ -660,13 +725,14 @@ class _FileSearch:
         index = bisect_left(numbers, True, key=is_past)
         if index < len(numbers) and (header := self._read_next_header(numbers[index])):
             return header
+
         if not numbers:
-            raise self._build_error(target, "there are no change files of this cluster")
+            raise self._build_error(target, "there are no change files for this cluster")
         span = self._archive.read_file_header(numbers[-1]).span
         raise self._build_error(target, f"it ends at {format_time(span.until_ms)} (position {span.until})")
 
     def explain_absence(self, header: ChangeFileHeader, target: str) -> DamagedObject | QuiesceError:
-        """Return the error for a target that should be in the file before this one."""
+        """Return the error for a target that lies before the file with this header, but was not found there."""
         if header.number == self._numbers.start:
             span = header.span
             return self._build_error(target, f"it begins at {format_time(span.after_ms)} (position {span.after})")
@@ -674,10 +740,10 @@ class _FileSearch:
             self._archive.check_chain(self._archive.read_file_header(header.number - 1), header)
         except DamagedObject as damage:
             return damage
-        return self._build_error(target, "its files were changed at this moment")
+        return self._build_error(target, "its files changed during the search")
 
     def _read_next_header_uncached(self, number: int) -> ChangeFileHeader | None:
-        """Return the header of this file, or of the next one that can be read."""
+        """Return the header of this file or, if it is damaged, of the next readable file. None if there is none."""
         with contextlib.suppress(DamagedObject):
             return self._archive.read_file_header(number)
         for group in self._groups[bisect_left(self._groups, archive_format.get_group(number)) :]:

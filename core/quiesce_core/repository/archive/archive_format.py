@@ -1,10 +1,10 @@
-"""The names and the bytes of change files and of their summaries. Format: docs/formats/archive.md.
+"""Object names and binary encoding of change files and their summaries. See docs/formats/archive.md.
 
-Both are a header and one LZ4 frame. The header has the digest of the frame, and a digest of its own. So a header can be
-checked without the rest, and the digest of a header stands for the whole object.
+Both kinds of object consist of a JSON header and one LZ4 frame. The header contains the digest of the frame, and is
+protected by its own digest. A header can therefore be verified on its own, and its digest identifies the whole object.
 
-The hashes of users follow the frame, as the secrets. A plain repository has zeros in their place, so that each copy of
-a file has the same header and the same length.
+The *secrets*, the hashes of users' credentials, follow the frame. An unencrypted repository stores zeros in their
+place, so that every copy of a file has the same header and the same size.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from quiesce_core.snapshot.containers import MalformedObject, compute_digest, de
 from quiesce_core.snapshot.manifest import Count, Manifest, Time
 
 FORMAT_VERSION = 1
-# One request lists a group.
+# The number of files in a group, chosen so that a single request can list them.
 GROUP_FILES = 1_000
-# A file is longer only if it has the changes of one command.
+# A file exceeds this size only to keep the changes of one command together.
 FILE_BYTES = 16 << 20
-# Readers refuse longer objects, and frames with longer contents.
+# Readers reject larger objects, and frames that decompress to more.
 MAX_FILE_BYTES = 128 << 20
 # The longest time between two files of an idle cluster.
 IDLE_FILE_INTERVAL_S = 120.0
-# The archive of a running cluster advances within this time, also in a copy.
+# The archive of a running cluster advances within this time, even in a copy of the repository.
 MAX_QUIET_MS = 300_000
 MINUTE_MS = 60_000
 _MAX_HEADER_BYTES = 16 << 20
 _MAGIC = b"QCF\x01"
-# Magic, length of the header, digest of the header.
+# Magic, header length, header digest.
 _PREFIX = struct.Struct(">4sI32s")
 _PLAIN_ID = re.compile(r"[A-Za-z0-9_-]+")
 _ENCODED_ID_PREFIX = "hex."
@@ -50,7 +50,7 @@ _GROUP_NAME = re.compile(r"[0-9]{9}")
 
 
 class ArchivedCheckpoint(msgspec.Struct, frozen=True):
-    """The checkpoint of a backup: its log index, its log time, and its time among the changes."""
+    """The checkpoint of a backup: its log index, its log time, and its timestamp in the sequence of changes."""
 
     index: Count
     log_time_ms: Count
@@ -60,7 +60,7 @@ class ArchivedCheckpoint(msgspec.Struct, frozen=True):
 class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
     """The positions after `after`, up to and including `until`, with their times in Unix milliseconds.
 
-    No later change has a time before `until_ms`. If `gap` is not empty, it says why the changes are not in the archive.
+    No later change has a time before `until_ms`. A non-empty `gap` is the reason why the span's changes are missing.
     """
 
     after: ChangePosition
@@ -70,23 +70,23 @@ class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
     gap: str = ""
     checkpoints: tuple[ArchivedCheckpoint, ...] = ()
     clock_jumps: tuple[ClockJump, ...] = ()
-    # From when to when the clocks of the nodes and of the archiver disagreed. None: an earlier version wrote the span.
+    # The intervals in which the nodes' and the archiver's clocks disagreed. None if an older version wrote the span.
     skewed_ms: tuple[tuple[Time, Time], ...] | None = None
 
     def find_checkpoint(self, snapshot: Manifest) -> ArchivedCheckpoint | None:
-        """Return the checkpoint of a snapshot. It proves that the snapshot and these changes come from the same log."""
+        """Return a snapshot's checkpoint, or None. It proves that the snapshot and this span come from the same log."""
         key = snapshot.log_position.index, snapshot.checkpoint_log_time_ms
         return next((entry for entry in self.checkpoints if (entry.index, entry.log_time_ms) == key), None)
 
 
 class ObjectHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """What change files and summaries have in common. `digest` is not stored: it is that of the stored header."""
+    """The header fields that change files and summaries share. `digest` is not stored in the header, but covers it."""
 
     format: int
-    cluster_id: str
-    # The number of the file, or of the group.
+    timeline_id: str = msgspec.field(name="cluster_id")
+    # The file number or, in a summary, the group number.
     number: Count
-    # The digest of the change file before this file or group. Empty: there is none, or it could not be read.
+    # The digest of the change file before this file or group. Empty if there is none, or if it was unreadable.
     previous: str
     # The number of changes in each minute that has any, by Unix minute.
     changes_by_minute: dict[Count, Count]
@@ -105,18 +105,18 @@ class ChangeFileHeader(ObjectHeader, frozen=True, kw_only=True):
     written_ms: Time
     # The positions at which the cluster was demoted.
     demotions: tuple[ChangePosition, ...] = ()
-    # The span begins with the promotion of the cluster.
+    # Whether the span begins with the promotion of the cluster.
     promoted: bool = False
 
 
 class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):
-    """The header of the summary of a group."""
+    """The header of a group's summary."""
 
     # The spans of its files, joined if no gap is between them.
     spans: list[ArchiveSpan]
     # The digest of its last file.
     last: str
-    # The length of its files together.
+    # The total size of its files.
     group_bytes: Count
 
 
@@ -126,7 +126,7 @@ Content = TypeVar("Content")
 
 @dataclass(frozen=True, slots=True)
 class ChangeFile:
-    """A change file whose digests are checked. `data` is the whole object."""
+    """A change file whose digests have been verified. `data` is the whole object."""
 
     header: ChangeFileHeader
     data: bytes
@@ -136,7 +136,7 @@ class ChangeFile:
         return decode_frame(self.header, self.data, list[bytes])
 
     def decode_secrets(self) -> list[bytes]:
-        """Return the secret of each change of an account, or none if they were erased. Raises MalformedObject."""
+        """Return one secret per account change, or an empty list if they were erased. Raises MalformedObject."""
         _, secrets = _split_content(self.header, self.data)
         return _decode_content(secrets, list[bytes]) if any(secrets) else []
 
@@ -147,12 +147,12 @@ class ChangeFile:
 
 
 def format_archive_folder(cluster_id: str) -> str:
-    """Return the name of a cluster's folders. An id from a manifest may have any characters."""
+    """Return the folder name for a cluster. An id from a manifest may contain any character, so it may be encoded."""
     return cluster_id if _PLAIN_ID.fullmatch(cluster_id) else _ENCODED_ID_PREFIX + cluster_id.encode().hex()
 
 
 def parse_archive_folder(folder: str) -> str | None:
-    """Return the cluster id in the name of a folder, None for any other name."""
+    """Return the cluster id for a folder name, or None if it is not an archive folder."""
     if _PLAIN_ID.fullmatch(folder):
         return folder
     try:
@@ -178,7 +178,7 @@ def format_group_name(cluster_id: str, group: int) -> str:
 
 
 def parse_group_name(folder: str) -> int | None:
-    """Return the group in the last part of a folder's name, None for any other name."""
+    """Return the group number for the last component of a folder name, or None if it is not a group."""
     return int(folder) if _GROUP_NAME.fullmatch(folder) else None
 
 
@@ -188,7 +188,7 @@ def format_change_file_name(cluster_id: str, number: int) -> str:
 
 
 def parse_change_file_name(name: str) -> tuple[str, int] | None:
-    """Return the cluster id and the number in the name of a change file, None for any other name."""
+    """Return `(cluster id, file number)` for an object name, or None if it is not a change file."""
     parts = name.split("/")
     if len(parts) != 4 or not (match := _FILE_NAME.fullmatch(parts[3])):
         return None
@@ -198,13 +198,15 @@ def parse_change_file_name(name: str) -> tuple[str, int] | None:
 
 
 def format_summary_name(cluster_id: str, group: int) -> str:
-    """Return the name of the summary of a group."""
+    """Return the object name of a group's summary."""
     return f"{storage.SUMMARIES}/{format_archive_folder(cluster_id)}/{group:09}.summary"
 
 
 def parse_summary_group(name: str) -> int | None:
-    """Return the group in the name of a summary, None for any other name."""
-    return parse_group_name(name.rpartition("/")[2].removesuffix(".summary")) if name.endswith(".summary") else None
+    """Return the group number for an object name, or None if it is not a summary."""
+    if not name.endswith(".summary"):
+        return None
+    return parse_group_name(name.rpartition("/")[2].removesuffix(".summary"))
 
 
 def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
@@ -213,7 +215,7 @@ def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
 
 
 def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """Return the content and the secrets of a change file. `messages` are the encoded `changes`."""
+    """Split serialized changes into messages without secrets, and the secrets. `messages` must match `changes`."""
     content = list(messages)
     secrets = []
     for index, change in enumerate(changes):
@@ -224,71 +226,76 @@ def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tu
 
 
 def encode_object(
-    header_type: type[Header], content: object, secrets: Sequence[bytes] = (), /, **fields: object
+    header_type: type[Header], content: object, secrets: Sequence[bytes] = (), /, *, timeline_id: str, **fields: object
 ) -> tuple[Header, bytes]:
-    """Return the header and the bytes of an object. `fields` are those of the header that do not describe the frame.
+    """Encode a change file or a summary, and return its header and its bytes.
+
+    `fields` are the remaining header fields, except the digests and sizes, which are computed here. The result is
+    decoded again as a check.
 
     Raises:
-        MalformedObject: readers would refuse the object.
+        MalformedObject: readers would reject the object.
     """
     raw = msgspec.msgpack.encode(content)
     frame: bytes = lz4.frame.compress(raw)
     encoded_secrets = msgspec.msgpack.encode(secrets) if any(secrets) else b""
     if encoded_secrets:
         fields |= {"secrets_digest": compute_digest(encoded_secrets).hex(), "secrets_bytes": len(encoded_secrets)}
-    text = msgspec.json.encode(
+    header_json = msgspec.json.encode(
         {
             "format": FORMAT_VERSION,
+            "cluster_id": timeline_id,
             **fields,
             "frame_digest": compute_digest(frame).hex(),
             "frame_bytes": len(frame),
             "raw_bytes": len(raw),
         }
     )
-    data = _PREFIX.pack(_MAGIC, len(text), compute_digest(text)) + text + frame + encoded_secrets
+    data = _PREFIX.pack(_MAGIC, len(header_json), compute_digest(header_json)) + header_json + frame + encoded_secrets
     return decode_object(header_type, data), data
 
 
 def measure_header(start: bytes) -> int:
     """Return how many bytes `decode_header` needs, given the first bytes of an object. Raises MalformedObject."""
     if len(start) < _PREFIX.size:
-        raise MalformedObject(f"it is cut short after {len(start)} bytes")
+        raise MalformedObject(f"it is truncated after {len(start)} bytes")
     magic, length, _ = _PREFIX.unpack_from(start)
     if magic != _MAGIC or length > _MAX_HEADER_BYTES:
-        raise MalformedObject("it does not begin like a file of an archive")
+        raise MalformedObject("it does not start with an archive file header")
     return _PREFIX.size + int(length)
 
 
 def decode_header(header_type: type[Header], start: bytes, size: int | None = None) -> Header:
-    """Return the header in the first bytes of an object. `size` is the length of the whole object, if it is known.
+    """Decode and verify the header in the first bytes of an object. `size` is the object's total size, if known.
 
     Raises:
-        MalformedObject: the header was changed or has an unknown format, or the object has another length.
+        MalformedObject: the header was modified or has an unknown format, or the object has the wrong size.
     """
     end = measure_header(start)
-    text = start[_PREFIX.size : end]
-    digest = _PREFIX.unpack_from(start)[2]
-    if compute_digest(text) != digest:
-        raise MalformedObject("its header is cut short, or does not fit its digest")
+    header_json = start[_PREFIX.size : end]
+    _, _, digest = _PREFIX.unpack_from(start)
+    if compute_digest(header_json) != digest:
+        raise MalformedObject("its header is truncated or does not match its digest")
     try:
-        header = msgspec.json.decode(text, type=header_type)
+        header = msgspec.json.decode(header_json, type=header_type)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise MalformedObject(f"its header is not valid: {error}") from error
     if header.format != FORMAT_VERSION:
-        raise MalformedObject(f"format {header.format} is not known; this software knows {FORMAT_VERSION}")
-    if size is not None and size != (expected_size := end + header.frame_bytes + header.secrets_bytes):
+        raise MalformedObject(f"format {header.format} is not supported; this version supports {FORMAT_VERSION}")
+    expected_size = end + header.frame_bytes + header.secrets_bytes
+    if size is not None and size != expected_size:
         raise MalformedObject(f"it is {size} bytes long, not {expected_size}")
     return msgspec.structs.replace(header, digest=digest.hex())
 
 
 def decode_object(header_type: type[Header], data: bytes) -> Header:
-    """Return the header of a whole object. Raises MalformedObject if any byte of the object was changed."""
+    """Verify a complete object, and return its header. Raises MalformedObject if any byte was modified."""
     header = decode_header(header_type, data, len(data))
     frame, secrets = _split_content(header, data)
     if compute_digest(frame).hex() != header.frame_digest:
-        raise MalformedObject("its changes do not fit their digest")
+        raise MalformedObject("its changes do not match their digest")
     if any(secrets) and compute_digest(secrets).hex() != header.secrets_digest:
-        raise MalformedObject("its changes of users do not fit their digest")
+        raise MalformedObject("its user account changes do not match their digest")
     return header
 
 

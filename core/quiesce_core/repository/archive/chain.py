@@ -1,7 +1,8 @@
-"""The history of a cluster across promotions: the archives of the primaries that it has replaced, and then its own.
+"""A cluster's history across standby promotions, for `quiesce history` and undo.
 
-The archive of a replaced primary counts only up to the takeover, because its successor never had the later writes.
-Each cluster numbers its log by itself, so positions of different generations cannot be compared.
+A *chain* consists of the archives of the primaries that a cluster replaced, followed by its own archive. Each primary
+is one *generation*. The archive of a replaced primary is included only up to the takeover, because its successor never
+received the later writes. Each cluster has its own log, so positions from different generations are not comparable.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, com
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.manifest import Takeover
 
-# The first file of an archive only says where the archive begins.
+# File 0 only marks where the archive begins.
 _FIRST_FILE_WITH_CHANGES = 1
 
 
@@ -36,7 +37,7 @@ class ChainPosition(NamedTuple):
 
 
 class ChangeRange(NamedTuple):
-    """The changes of an archive after a position, up to and including `until`. None: up to the end of the archive."""
+    """The changes of an archive after `after`, up to and including `until`, or to its end if `until` is None."""
 
     archive: Archive
     after: ChangePosition
@@ -55,13 +56,13 @@ class Generation(NamedTuple):
     end: ChangePosition | None = None
 
     def list_spans(self) -> list[ArchiveSpan]:
-        """Return the unbroken spans and the gaps that begin before the end. The last one may reach past the end."""
+        """Return the spans, including gaps, that begin before `end`. The last span may extend beyond `end`."""
         return [span for span in self.timeline.outline.spans if self.end is None or span.after < self.end]
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveChain:
-    """The generations of a history in one repository, the oldest first. Methods may raise RepositoryUnusable."""
+    """The generations of a history in one repository, oldest first. Methods may raise RepositoryUnusable."""
 
     generations: Sequence[Generation]
 
@@ -72,7 +73,7 @@ class ArchiveChain:
 
     @property
     def ends_at_promotion(self) -> bool:
-        """Whether the present primary has no archive in this repository, so that only its predecessors are known."""
+        """Whether the current primary has no archive in this repository, so that only its predecessors are known."""
         return self.generations[-1].end is not None
 
     def list_gaps(self) -> Iterator[ArchiveSpan]:
@@ -83,7 +84,11 @@ class ArchiveChain:
                 yield gap
 
     def find_gap_after(self, number: int) -> ArchiveSpan | None:
-        """Return the changes that are missing between the archive of a generation and the archive of its successor."""
+        """Return the gap between the archive of generation `number` and its successor's archive, or None.
+
+        There is a gap if the old primary's archive ends before the takeover, or if the new primary's archive starts
+        after its promotion.
+        """
         timeline = self.generations[number].timeline
         if (takeover := timeline.takeover) is None:
             return None
@@ -94,8 +99,9 @@ class ArchiveChain:
                 after_ms=last.until_ms,
                 until=takeover.position,
                 until_ms=takeover.time_ms,
-                gap="this repository lacks the last change files of the old primary, which another repository may have",
+                gap="the old primary's last change files are not in this repository, but may be in another one",
             )
+
         if number + 1 == len(self.generations):
             return None
         successor = self.generations[number + 1].timeline
@@ -114,7 +120,7 @@ class ArchiveChain:
         """Return the changes after a position, up to `until` (default: the end), as one range for each generation.
 
         Raises:
-            ArchiveGap: changes are missing at a promotion. Gaps inside a range show when the range is read.
+            ArchiveGap: changes are missing at a promotion. Gaps inside a range are detected only when it is read.
         """
         ranges: list[ChangeRange] = []
         for number, (timeline, end) in enumerate(self.generations[after.generation :], after.generation):
@@ -130,10 +136,10 @@ class ArchiveChain:
 def open_chain(
     archive: Archive, takeovers: Sequence[Takeover] = (), window: RecoveryWindow | None = None
 ) -> ArchiveChain:
-    """Return the history that ends with an archive. `takeovers` are from `Lineage.list_takeovers`.
+    """Open the history that ends with `archive`. `takeovers` come from `Lineage.list_takeovers`.
 
-    The chain reaches back as far as the repository has the archives. All reads call `on_read` of the given archive.
-    A caller that has computed the `window` of the repository passes it, to save the listings.
+    The chain reaches back as far as the repository contains the archives. All reads use the `on_read` callback of
+    `archive`. Pass the repository's `window` if it is already computed, to avoid listing the objects again.
     """
     window = window or compute_window(archive.repository)
     generations: list[Generation] = []

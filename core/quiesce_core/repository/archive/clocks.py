@@ -1,7 +1,9 @@
-"""Decides which times of an archive cannot select a position, because clocks jumped. Pure.
+"""Finds the periods in which an archive's timestamps are unreliable because clocks jumped. This module does no I/O.
 
-The time of changes never goes back. So after a jump forwards and back again, it stands still until the clocks reach it.
-All times are Unix milliseconds, and an interval includes both its ends. See docs/formats/archive.md, "Clocks".
+A time in such a period cannot be mapped to a log position. Change timestamps never decrease, so after the clocks jump
+forwards and back again, the timestamps stay frozen until the clocks catch up.
+
+All times are Unix milliseconds, and intervals include both endpoints. See docs/formats/archive.md, "Clocks".
 """
 
 from __future__ import annotations
@@ -14,13 +16,14 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.snapshot.manifest import Time
 
 Interval = tuple[int, int]
-# A longer time without a command may hide a jump: machines often start with a wrong clock.
+# A longer pause between commands may hide a jump, because machines often boot with a wrong clock.
 _MAX_TRUSTED_DOWNTIME_MS = 60_000
+# A small backward jump is matched only with forward jumps within this distance.
 _NEAR_MS = 3_600_000
 
 
 class ClockJump(msgspec.Struct, frozen=True):
-    """What the clocks showed at two successive commands. `is_measured`: the leader saw that less time has passed."""
+    """The clock readings at two consecutive commands. `is_measured`: the leader's monotonic clock confirms the jump."""
 
     before_ms: Time
     after_ms: Time
@@ -28,7 +31,7 @@ class ClockJump(msgspec.Struct, frozen=True):
 
     @property
     def step_ms(self) -> int:
-        """The length of the jump. It is negative for a jump back."""
+        """The size of the jump, which is negative for a backward jump."""
         return self.after_ms - self.before_ms
 
     @property
@@ -38,43 +41,61 @@ class ClockJump(msgspec.Struct, frozen=True):
 
 
 def find_wrong_times(jumps: Sequence[ClockJump]) -> Iterator[tuple[Interval, bool]]:
-    """Yield the times that successive jumps have made unreliable, each with whether the clocks were certainly wrong."""
-    open_indexes: list[int] = []
-    closed_indexes: set[int] = set()
+    """Yield `(interval, is_certain)` for each period that a sequence of clock jumps made unreliable.
+
+    `is_certain` is false if the apparent jump may just have been downtime of the cluster.
+    """
+    # First, find runs of jumps that cancel out, such as +1 hour followed by -1 hour.
+    unmatched_indexes: list[int] = []
+    matched_indexes: set[int] = set()
     for index, jump in enumerate(jumps):
         if not jump.is_certain and jump.step_ms <= _MAX_TRUSTED_DOWNTIME_MS:
             continue
-        open_indexes.append(index)
-        for first in reversed(range(len(open_indexes) - 1)):
-            if _cancel_out(excursion := [jumps[number] for number in open_indexes[first:]]):
-                # The clocks agree with themselves before and after these jumps, so they were wrong only in between.
-                yield (excursion[0].before_ms, _find_latest_ms(excursion)), True
-                closed_indexes.update(open_indexes[first:])
-                del open_indexes[first:]
+        unmatched_indexes.append(index)
+        # Try the runs that end with this jump, shortest first.
+        for first in reversed(range(len(unmatched_indexes) - 1)):
+            run = [jumps[number] for number in unmatched_indexes[first:]]
+            if _cancel_out(run):
+                # The clocks are consistent before and after the run, so they were wrong only in between.
+                yield (run[0].before_ms, _find_latest_ms(run)), True
+                matched_indexes.update(unmatched_indexes[first:])
+                del unmatched_indexes[first:]
                 break
-    for index in open_indexes:
-        if (jump := jumps[index]).step_ms > 0:
+
+    # Each remaining jump either skipped a period or repeated one.
+    for index in unmatched_indexes:
+        jump = jumps[index]
+        if jump.step_ms > 0:
             yield (jump.before_ms, jump.after_ms), jump.is_certain
-            continue
-        # The repeated times are ambiguous, and so are those up to a jump forwards that may belong to the same fault.
-        related = [
-            other
-            for n, other in enumerate(jumps)
-            if n == index or (n not in closed_indexes and _may_reverse(other, jump))
-        ]
-        yield (min(jump.after_ms, related[0].before_ms), _find_latest_ms(related)), True
+        else:
+            yield _find_ambiguous_interval(jumps, index, matched_indexes), True
+
+
+def _find_ambiguous_interval(jumps: Sequence[ClockJump], index: int, matched_indexes: set[int]) -> Interval:
+    """Return the period that the backward jump at `index` repeats, extended to possibly related forward jumps."""
+    jump_back = jumps[index]
+    related = [
+        other
+        for other_index, other in enumerate(jumps)
+        if other_index == index or (other_index not in matched_indexes and _may_reverse(other, jump_back))
+    ]
+    return min(jump_back.after_ms, related[0].before_ms), _find_latest_ms(related)
 
 
 def _may_reverse(jump: ClockJump, jump_back: ClockJump) -> bool:
-    """Return whether a jump may be the counterpart of a jump back. A small correction of drift has no distant one."""
-    is_near = -jump_back.step_ms > _MAX_TRUSTED_DOWNTIME_MS or abs(jump.after_ms - jump_back.before_ms) < _NEAR_MS
-    return is_near and jump.step_ms > 0 and (jump.is_measured or 2 * jump.step_ms >= -jump_back.step_ms)
+    """Return whether `jump` is a forward jump that may belong to the same clock fault as `jump_back`."""
+    back_ms = -jump_back.step_ms
+    # A small drift correction is unrelated to distant jumps.
+    if back_ms <= _MAX_TRUSTED_DOWNTIME_MS and abs(jump.after_ms - jump_back.before_ms) >= _NEAR_MS:
+        return False
+    return jump.step_ms > 0 and (jump.is_measured or 2 * jump.step_ms >= back_ms)
 
 
 def _cancel_out(jumps: Sequence[ClockJump]) -> bool:
-    """Return whether jumps add up to about nothing. Each includes the time between its commands, such as a restart."""
+    """Return whether jumps add up to roughly zero. Each step also includes real elapsed time, such as a restart."""
     steps_ms = [jump.step_ms for jump in jumps]
-    return abs(sum(steps_ms)) <= max(CLOCK_TOLERANCE_MS, min(map(abs, steps_ms)) // 10)
+    smallest_step_ms = min(map(abs, steps_ms))
+    return abs(sum(steps_ms)) <= max(CLOCK_TOLERANCE_MS, smallest_step_ms // 10)
 
 
 def _find_latest_ms(jumps: Iterable[ClockJump]) -> int:
@@ -82,7 +103,7 @@ def _find_latest_ms(jumps: Iterable[ClockJump]) -> int:
 
 
 def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
-    """Return the same times as intervals that are in order and do not overlap."""
+    """Sort intervals, and merge those that overlap."""
     merged: list[Interval] = []
     for start_ms, end_ms in sorted(intervals):
         if merged and start_ms <= merged[-1][1]:
@@ -93,9 +114,11 @@ def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
 
 
 def subtract_intervals(interval: Interval, others: Iterable[Interval]) -> Iterator[Interval]:
-    """Yield the parts of an interval that are in none of the others."""
+    """Yield the parts of an interval that none of the other intervals cover."""
     start_ms, end_ms = interval
-    for other_start_ms, other_end_ms in [*sorted(others), (end_ms + 1, end_ms + 1)]:
-        if start_ms <= (last_ms := min(other_start_ms - 1, end_ms)):
+    sentinel = (end_ms + 1, end_ms + 1)
+    for other_start_ms, other_end_ms in [*sorted(others), sentinel]:
+        last_ms = min(other_start_ms - 1, end_ms)
+        if start_ms <= last_ms:
             yield start_ms, last_ms
         start_ms = max(start_ms, other_end_ms + 1)

@@ -1,4 +1,9 @@
-"""Finds statements, and the changes of single records, in archives. Summaries save most requests."""
+"""Searches archives for statements, and for the changes of individual records.
+
+A statement consists of one or more changes with the same statement id, which may be interleaved with the changes of
+other statements. Searches for statements scan backwards from the newest change. Where possible, they read the summary
+of a group instead of its change files, which saves most requests: see outline.py.
+"""
 
 from __future__ import annotations
 
@@ -30,18 +35,19 @@ from quiesce_core.repository.archive.chain import ArchiveChain, ChainPosition, C
 from quiesce_core.repository.archive.outline import read_summarized_files
 from quiesce_core.repository.archive.window import Timeline
 
-# Nothing marks the first write of a statement. So a search continues for this long before the earliest write that it
-# has found. A list needs less, because it only shows numbers.
+# Nothing marks the first write of a statement, so a search continues this far beyond the earliest write found.
 MAX_STATEMENT_PAUSE_MS = 3_600_000
+# A listing can use a shorter margin, because it only displays counts.
 _MAX_LISTED_PAUSE_MS = 60_000
-# If more statements come between two writes of one, a list shows it in two parts.
+# If more statements than this come between two writes of one statement, a listing shows that statement in two parts.
 _MAX_OPEN_STATEMENTS = 100_000
+# The number of candidates that an AmbiguousStatement error lists.
 _NAMED_CHOICES = 5
 
 
 @dataclass(slots=True)
 class ChangedClass:
-    """The numbers of records that a statement has changed in one class, and the fields of the updated ones."""
+    """How many records of one class a statement changed, and which fields it updated."""
 
     created: int = 0
     updated: int = 0
@@ -52,9 +58,9 @@ class ChangedClass:
 
 @dataclass(slots=True)
 class ArchivedStatement:
-    """What a statement has changed. `database` is the name after its last change. Times are Unix milliseconds.
+    """A summary of what one statement changed. A record is counted once for each write that changed it.
 
-    A record counts once for each write that has changed it.
+    `database` is the database name as of the statement's last change. Times are Unix milliseconds.
     """
 
     statement_id: int
@@ -65,7 +71,7 @@ class ArchivedStatement:
     first_ms: int
     last: ChangePosition
     last_ms: int
-    # The generations of an `ArchiveChain` to whose logs `first` and `last` belong.
+    # The `ArchiveChain` generations in which the positions `first` and `last` lie.
     first_generation: int = 0
     last_generation: int = 0
     writes: int = 0
@@ -75,22 +81,22 @@ class ArchivedStatement:
     # The number of changed records by class. The key is empty for record clusters without a class.
     classes: Counter[str] = field(default_factory=Counter)
     class_details: dict[str, ChangedClass] = field(default_factory=dict)
-    # Whether it has changed the definition, the name or the existence of the database, and how.
+    # Whether it changed the schema, or created, renamed or dropped the database.
     changes_schema: bool = False
     schema_description: str = ""
-    # Whether it has dropped the database, or record clusters. Their classes are in `classes`, with no records.
+    # Whether it dropped the database or record clusters. The affected classes are in `classes`, with a count of 0.
     drops_records: bool = False
     # If it is an undo: the statements that it reverts.
     undoes: tuple[int, ...] = ()
 
     @property
     def begin(self) -> ChainPosition:
-        """The place of its first write in the history."""
+        """The position of its first write in the history."""
         return ChainPosition(self.first_generation, self.first)
 
     @property
     def end(self) -> ChainPosition:
-        """The place of its last write in the history."""
+        """The position of its last write in the history."""
         return ChainPosition(self.last_generation, self.last)
 
     @property
@@ -100,37 +106,38 @@ class ArchivedStatement:
 
     @classmethod
     def from_last_change(cls, change: Change, generation: int) -> ArchivedStatement:
-        """Return a statement to which `add_earlier_change` adds this change, and then the others."""
+        """Return an empty summary that ends at `change`. Then add all changes, including this one, newest first."""
         position = ChangePosition.from_message(change.position)
-        time_ms = change.time_ms
         return cls(
-            change.statement_id,
-            change.user,
-            change.database_id,
-            change.database,
-            position,
-            time_ms,
-            position,
-            time_ms,
+            statement_id=change.statement_id,
+            user=change.user,
+            database_id=change.database_id,
+            database=change.database,
+            first=position,
+            first_ms=change.time_ms,
+            last=position,
+            last_ms=change.time_ms,
             last_generation=generation,
         )
 
     def add_earlier_change(self, change: Change, generation: int) -> None:
-        """Count a change that is before all others."""
+        """Add a change to the statement's totals. It must be older than all changes added so far."""
         self.first = ChangePosition.from_message(change.position)
         self.first_ms = change.time_ms
         self.first_generation = generation
         self.undoes = self.undoes or tuple(change.undoes)
         self.writes += 1
         if change.HasField("schema"):
-            self.changes_schema, self.schema_description = True, describe_schema_change(change.schema)
+            self.changes_schema = True
+            self.schema_description = describe_schema_change(change.schema)
             self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
             self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
+
         for cluster in change.clusters:
             if not cluster.hidden:
                 count = len(cluster.positions)
                 created = sum(cluster.created)
-                deleted = list(cluster.kinds).count(0)
+                deleted = list(cluster.kinds).count(0)  # kind 0 marks a deletion
                 self.created += created
                 self.deleted += deleted
                 self.updated += count - created - deleted
@@ -139,6 +146,7 @@ class ArchivedStatement:
                 changed.created += created
                 changed.deleted += deleted
                 changed.updated += count - created - deleted
+
         for updated in change.updated_fields:
             changed = self.class_details.setdefault(updated.class_name, ChangedClass())
             names = sorted({*changed.fields, *updated.names})
@@ -148,9 +156,10 @@ class ArchivedStatement:
 
 @dataclass(frozen=True, slots=True)
 class StatementFilter:
-    """Which statements to list. Empty values select all. Times are Unix milliseconds.
+    """Criteria for listing statements. An empty value matches everything. Times are Unix milliseconds.
 
-    `database` is the name that it had at the time. A statement is between two times if one of its writes may be.
+    `database` is the database name at the time of the statement. A statement matches the time range if the period
+    from its first to its last write overlaps that range.
     """
 
     database: str = ""
@@ -161,7 +170,7 @@ class StatementFilter:
     min_records: int = 0
 
     def matches(self, statement: ArchivedStatement) -> bool:
-        """Return whether a statement of the right database and user is selected."""
+        """Return whether a statement matches all criteria except database and user, which the caller checks."""
         return (
             statement.records >= self.min_records
             and statement.last_ms >= self.since_ms
@@ -180,7 +189,7 @@ class _ScannedFile(NamedTuple):
 
 
 def _scan_files(archive: Archive, numbers: range) -> Generator[_ScannedFile]:
-    """Yield files forwards or backwards, from the summaries of their groups if these have the changes."""
+    """Yield files in the order of `numbers`, using a group's summary instead of its files if it has the changes."""
     for group, members in groupby(numbers, archive_format.get_group):
         selected = list(members)
         if summarized := read_summarized_files(archive, group):
@@ -201,7 +210,7 @@ def _decode_changes(archive: Archive, number: int, messages: list[bytes]) -> Ite
 
 
 class _ChainFile(NamedTuple):
-    """A change file of a history: its generation, its span, and its changes from the newest to the oldest."""
+    """A change file in an archive chain. Its changes are in reverse order, newest first."""
 
     generation: int
     span: ArchiveSpan
@@ -211,9 +220,9 @@ class _ChainFile(NamedTuple):
 def _scan_backwards(
     source: ArchiveChain | Timeline, until_ms: int | None = None, containing: bytes = b""
 ) -> Generator[_ChainFile]:
-    """Yield the files from a time or from the end back to the beginning, without those in gaps.
+    """Yield the change files newest first, starting at `until_ms` or at the end of the history. Gaps are skipped.
 
-    Only the changes whose encoding has the bytes `containing` are decoded.
+    `containing` is a fast prefilter: only changes whose serialized form contains these bytes are decoded.
     """
     generations = source.generations if isinstance(source, ArchiveChain) else [Generation(source)]
     for number, generation in reversed(list(enumerate(generations))):
@@ -221,13 +230,15 @@ def _scan_backwards(
         for span in reversed(generation.list_spans()):
             if span.gap or (until_ms is not None and until_ms < span.after_ms):
                 continue
-            until = span.until if until_ms is None or span.until_ms <= until_ms else archive.find_position(until_ms)
+            until = span.until
+            if until_ms is not None and until_ms < span.until_ms:
+                until = archive.find_position(until_ms)
             numbers = archive.find_files(span.after, min(until, generation.end or until))
             with closing(_scan_files(archive, numbers[::-1])) as files:
                 for file in files:
                     messages = [message for message in reversed(file.messages) if containing in message]
                     changes = _decode_changes(archive, file.number, messages)
-                    changes = select_changes(changes, file.span, span.after, generation.end, None)
+                    changes = select_changes(changes, file.span, span.after, generation.end, database_id=None)
                     yield _ChainFile(number, file.span, changes)
 
 
@@ -237,57 +248,98 @@ def list_statements(
     limit: int,
     should_stop: Callable[[int], bool] = lambda _: False,
 ) -> list[ArchivedStatement]:
-    """Return the newest `limit` statements that the filter selects, the newest first.
+    """Return the newest `limit` statements that match the filter, newest first.
 
-    Hidden changes are left out. So are the changes in gaps.
-    `should_stop` gets the time that the search has reached, and can end it there.
+    The archive is scanned backwards until older changes can no longer affect the result. Hidden changes and gaps are
+    skipped. After each file, `should_stop` is called with the time reached, and can end the scan early.
 
     Raises:
-        DamagedObject: a file is damaged, and no check has found that yet.
+        DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
-    # In the order of their earliest writes so far. The scan goes backwards, so the first entry has paused longest.
-    open_statements: OrderedDict[tuple[int, str, int], ArchivedStatement] = OrderedDict()
-    newest: list[tuple[ChainPosition, int, ArchivedStatement]] = []
-
-    def may_be_listed(last: ChainPosition, last_ms: int) -> bool:
-        return last_ms >= selection.since_ms and (len(newest) < limit or (limit > 0 and last >= newest[0][0]))
-
-    def close_statements(before_ms: float) -> None:
-        while open_statements and (
-            len(open_statements) > _MAX_OPEN_STATEMENTS
-            or next(iter(open_statements.values())).first_ms - _MAX_LISTED_PAUSE_MS > before_ms
-        ):
-            statement = open_statements.popitem(last=False)[1]
-            if selection.matches(statement):
-                entry = statement.end, statement.database_id, statement
-                (heapq.heappush if len(newest) < limit else heapq.heappushpop)(newest, entry)
-
+    collector = _StatementCollector(selection, limit)
+    # Start a little after the requested period, because a statement in it may have later writes.
     start_ms = None if selection.until_ms is None else selection.until_ms + _MAX_LISTED_PAUSE_MS
     with closing(_scan_backwards(source, start_ms)) as files:
         for file in files:
-            for change in file.changes:
-                if change.hidden or selection.database not in ("", change.database):
-                    continue
-                if selection.user not in ("", change.user):
-                    continue
-                key = change.statement_id, change.user, change.database_id
-                if key in open_statements:
-                    open_statements.move_to_end(key)
-                elif may_be_listed(
-                    ChainPosition(file.generation, ChangePosition.from_message(change.position)), change.time_ms
-                ):
-                    open_statements[key] = ArchivedStatement.from_last_change(change, file.generation)
-                else:
-                    continue
-                open_statements[key].add_earlier_change(change, file.generation)
-                close_statements(change.time_ms)
-            close_statements(file.span.after_ms)
-            reached = ChainPosition(file.generation, file.span.after)
-            is_complete = not open_statements and not may_be_listed(reached, file.span.after_ms)
-            if is_complete or should_stop(file.span.after_ms):
+            collector.add_file(file)
+            if collector.is_done_after(file) or should_stop(file.span.after_ms):
                 break
-    close_statements(float("-inf"))
-    return [statement for _, _, statement in sorted(newest, reverse=True)]
+    return collector.finish()
+
+
+class _RankedStatement(NamedTuple):
+    """A heap entry that orders statements by their last write. `database_id` breaks ties."""
+
+    end: ChainPosition
+    database_id: int
+    statement: ArchivedStatement
+
+
+class _StatementCollector:
+    """Groups the changes of a backward scan into statements, and keeps the newest `limit` matching statements.
+
+    A statement is *open* from the moment that the scan finds its last write, because earlier writes may follow. It is
+    *closed* once the scan has gone back another _MAX_LISTED_PAUSE_MS without finding any. Only then are its totals
+    final, so that it can be tested against the filter.
+    """
+
+    def __init__(self, selection: StatementFilter, limit: int) -> None:
+        self._selection = selection
+        self._limit = limit
+        # Keyed by (statement id, user, database id). The statement that the scan saw least recently comes first.
+        self._open: OrderedDict[tuple[int, str, int], ArchivedStatement] = OrderedDict()
+        # The closed statements that match, as a min-heap, so the oldest is evicted first.
+        self._results: list[_RankedStatement] = []
+
+    def add_file(self, file: _ChainFile) -> None:
+        """Add the changes of the next older file."""
+        database = self._selection.database
+        user = self._selection.user
+        for change in file.changes:
+            if change.hidden or database not in ("", change.database) or user not in ("", change.user):
+                continue
+            key = change.statement_id, change.user, change.database_id
+            if key in self._open:
+                self._open.move_to_end(key)
+            else:
+                position = ChainPosition(file.generation, ChangePosition.from_message(change.position))
+                if not self._can_enter_results(position, change.time_ms):
+                    continue
+                self._open[key] = ArchivedStatement.from_last_change(change, file.generation)
+            self._open[key].add_earlier_change(change, file.generation)
+            self._close_statements(reached_ms=change.time_ms)
+        self._close_statements(reached_ms=file.span.after_ms)
+
+    def is_done_after(self, file: _ChainFile) -> bool:
+        """Return whether the files older than `file` can no longer affect the result."""
+        reached = ChainPosition(file.generation, file.span.after)
+        return not self._open and not self._can_enter_results(reached, file.span.after_ms)
+
+    def finish(self) -> list[ArchivedStatement]:
+        """Close all statements, and return the result, newest first."""
+        self._close_statements(reached_ms=float("-inf"))
+        return [entry.statement for entry in sorted(self._results, reverse=True)]
+
+    def _can_enter_results(self, last: ChainPosition, last_ms: int) -> bool:
+        """Return whether a statement whose last write is at this position and time is recent enough to be listed."""
+        if last_ms < self._selection.since_ms or self._limit <= 0:
+            return False
+        return len(self._results) < self._limit or last >= self._results[0].end
+
+    def _close_statements(self, reached_ms: float) -> None:
+        """Close the statements that the scan has left behind, and any in excess of _MAX_OPEN_STATEMENTS."""
+        while self._open:
+            statement = next(iter(self._open.values()))
+            may_have_earlier_writes = statement.first_ms - _MAX_LISTED_PAUSE_MS <= reached_ms
+            if may_have_earlier_writes and len(self._open) <= _MAX_OPEN_STATEMENTS:
+                return
+            self._open.popitem(last=False)
+            if self._selection.matches(statement):
+                entry = _RankedStatement(statement.end, statement.database_id, statement)
+                if len(self._results) < self._limit:
+                    heapq.heappush(self._results, entry)
+                else:
+                    heapq.heappushpop(self._results, entry)
 
 
 def find_statements(
@@ -296,20 +348,23 @@ def find_statements(
     database: str = "",
     is_selected: Callable[[Change], bool] = lambda _: True,
 ) -> list[ArchivedStatement]:
-    """Return the statements with some ids among the selected changes of a database (empty: of all), the oldest first.
+    """Look up statements by id, and return those that were found, oldest first.
 
-    If one begins or ends near a gap or an end of the archive, it may have more writes.
+    Only changes in `database` (if given) that pass `is_selected` are considered. A statement near a gap or near either
+    end of the archive may have more writes than were found.
 
     Raises:
-        AmbiguousStatement: several statements have one id. Any writer can copy an id, or predict a derived one.
-        DamagedObject: a file is damaged, and no check has found that yet.
+        AmbiguousStatement: several statements share an id. Any client can copy an id, or predict a derived id.
+        DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
+    # For each id, one statement per origin. Changes of different origins cannot belong to the same statement.
     by_id: dict[int, dict[tuple[str, int, int | None], ArchivedStatement]] = {}
     for generation, change in _scan_statement_changes(source, ids):
         if not change.hidden and database in ("", change.database) and is_selected(change):
-            # A command without an id is a whole statement, so not even its own user can add writes to it.
-            # In older archives, another generation derives the same id if it has a command at the same position.
-            origin = change.user, change.database_id, generation if _has_derived_id(change) else None
+            # A command sent without an id gets one derived from its position. It is a complete statement, so even
+            # its own user cannot add writes to it. In older archives, two generations can derive the same id.
+            derived_in_generation = generation if _has_derived_id(change) else None
+            origin = change.user, change.database_id, derived_in_generation
             by_origin = by_id.setdefault(change.statement_id, {})
             statement = by_origin.setdefault(origin, ArchivedStatement.from_last_change(change, generation))
             statement.add_earlier_change(change, generation)
@@ -318,11 +373,12 @@ def find_statements(
 
 
 def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatement:
-    # A replacement changes two databases at one position. The one that gets the name comes first.
+    # Replacing a database changes two databases at one position, which is not ambiguous. The database that receives
+    # the name comes first.
     if len({statement.begin for statement in statements}) > 1:
         choices = (
             f"`--database {quote(statement.database)} --user {quote(statement.user)}` "
-            f"of {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
+            f"at {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
             for statement in statements[:_NAMED_CHOICES]
         )
         raise reasons.ambiguous_statement(
@@ -332,14 +388,16 @@ def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatemen
 
 
 def _scan_statement_changes(source: ArchiveChain | Timeline, ids: set[int]) -> Iterator[tuple[int, Change]]:
-    """Yield the changes with some ids backwards, each after the number of its generation.
+    """Yield `(generation, change)` for each change with one of the statement ids, newest first.
 
-    The search ends MAX_STATEMENT_PAUSE_MS before each id was created or first used. If it ended near the newest use, a
-    later copy of the id would hide the original. So it reads the whole archive if an id has no plausible time.
+    An id encodes the hour of its creation. The scan continues until it is MAX_STATEMENT_PAUSE_MS before the creation
+    and the first use of every id, because stopping near the newest use would let a later copy of an id hide the
+    original. If an id is not found, or encodes an implausible time, the whole archive is read.
     """
-    # Protocol Buffers store the id in these bytes. Looking for them is much faster than decoding each change.
+    # Searching for the protobuf encoding of a single id is much faster than decoding each change.
     id_bytes = struct.pack("<Q", *ids) if len(ids) == 1 else b""
     created_ms = {statement_id: get_statement_hour_ms(statement_id) for statement_id in ids}
+    # The time at which each statement may have begun, or 0 while that is unknown.
     begin_ms = dict.fromkeys(ids, 0)
     with closing(_scan_backwards(source, containing=id_bytes)) as files:
         for file in files:
@@ -355,6 +413,7 @@ def _scan_statement_changes(source: ArchiveChain | Timeline, ids: set[int]) -> I
 
 
 def _has_derived_id(change: Change) -> bool:
+    """Return whether the statement id was derived from the log position, in the current or the older way."""
     position = ChangePosition.from_message(change.position)
     return change.statement_id in (derive_statement_id(*position, change.time_ms), derive_statement_id(*position))
 
@@ -362,7 +421,7 @@ def _has_derived_id(change: Change) -> bool:
 def scan_changes(
     archive: Archive, after: ChangePosition, until: ChangePosition | None = None, database_id: int | None = None
 ) -> Generator[Change]:
-    """Like `Archive.read_changes`, but faster. A change may lack its bodies, key owners and new definition."""
+    """Like `Archive.read_changes`, but faster, because bodies, key owners and schema definitions may be omitted."""
     with closing(_scan_files(archive, archive.find_files(after, until))) as files:
         for file in files:
             archive.refuse_gap(file.span)
@@ -373,9 +432,9 @@ def scan_changes(
 def read_record_changes(
     ranges: Iterable[ChangeRange], database_id: int, record_ids: Collection[tuple[int, int]]
 ) -> Generator[Change]:
-    """Yield the changes of a database that have one of these records, change its definition, or begin an undo.
+    """Yield the changes of a database that write one of the records, change the schema, or begin an undo.
 
-    A record id is (record cluster, position). The changes are whole, so they may have other records, too.
+    A record id is `(record cluster, position)`. The changes are complete, so they may also contain other records.
 
     Raises:
         ChangesNotArchived, ArchiveGap, DamagedObject: as in `Archive.read_changes`.
@@ -390,14 +449,18 @@ def read_record_changes(
     def is_wanted(change: Change) -> bool:
         return change.HasField("schema") or bool(change.undoes) or any(map(has_record, change.clusters))
 
-    for changes in ranges:
-        yield from _read_wanted_changes(changes, database_id, is_wanted)
+    for change_range in ranges:
+        yield from _read_wanted_changes(change_range, database_id, is_wanted)
 
 
 def _read_wanted_changes(
     change_range: ChangeRange, database_id: int, is_wanted: Callable[[Change], bool]
 ) -> Generator[Change]:
-    """Yield whole changes in order. Where a summary exists, only the files with a wanted change are read."""
+    """Yield the wanted changes of a database in log order, including their record bodies.
+
+    A summary lists the changes of many files, but without bodies. Where one exists, it serves as an index: only the
+    files that contain a wanted change are downloaded.
+    """
     archive, after, until = change_range
 
     def select(span: ArchiveSpan, changes: Iterator[Change]) -> Iterator[Change]:
@@ -405,14 +468,14 @@ def _read_wanted_changes(
 
     with closing(_scan_files(archive, archive.find_files(after, until))) as files:
         for is_summarized, run in groupby(files, lambda file: file.is_summarized):
-            numbers = []
+            numbers_to_fetch = []
             for file in run:
                 archive.refuse_gap(file.span)
                 changes = select(file.span, _decode_changes(archive, file.number, file.messages))
                 if not is_summarized:
                     yield from changes
                 elif next(changes, None) is not None:
-                    numbers.append(file.number)
-            with closing(archive.run_for_files(archive.read_file, numbers)) as whole_files:
+                    numbers_to_fetch.append(file.number)
+            with closing(archive.run_for_files(archive.read_file, numbers_to_fetch)) as whole_files:
                 for whole_file in whole_files:
                     yield from select(whole_file.header.span, archive.decode_changes(whole_file))

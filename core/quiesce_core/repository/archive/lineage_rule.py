@@ -1,10 +1,14 @@
-"""The lineage rule: which timelines a command reads when it gets a time, a position, `end` or `latest`.
+"""The lineage rule: which timelines a command reads when its target is a time, a position, `end` or `latest`.
 
-1. The history of a cluster ends where its successor took over. What it wrote later is read only if the user names it.
-2. Only a promotion with a valid marker makes a successor. A restore never ends the history of its ancestor.
-3. If two histories are possible, the command is refused, and the error lists both.
+One repository may contain several related clusters: a primary, the promoted standby that replaced it (its
+*successor*), and clusters that were restored while the original kept running (*trials*). The same time can therefore
+occur in several histories. The rule is:
 
-The status uses the same rule, so it offers no time that belongs to a replaced cluster. See docs/decisions/0193.
+1. A cluster's history ends where its successor took over. Later writes are read only if the user specifies its id.
+2. Only a promotion with a valid marker creates a successor. A restore never ends the history of its ancestor.
+3. If two histories are possible, the command fails with an error that lists both.
+
+The status uses the same rule, so it never offers a time that belongs to a replaced cluster. See docs/decisions/0193.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from quiesce_core.snapshot.lineage import (
 )
 from quiesce_core.snapshot.manifest import Ancestor, Manifest, Takeover
 
-# An archive whose last file is older has no running archiver.
+# If the last file of an archive is older than this, no archiver is running.
 MAX_IDLE_S = IDLE_FILE_INTERVAL_S + 5
 
 
@@ -45,13 +49,13 @@ class TimelineEnd(NamedTuple):
 
 @dataclass(slots=True)
 class _Succession:
-    """What the markers of a repository say about one cluster."""
+    """The information about one cluster in a repository's promotion markers."""
 
     # The valid promotions, by the id of the successor.
     takeovers: dict[str, Takeover] = field(default_factory=dict)
     # The names of the markers that are damaged, or that the snapshots do not confirm.
     invalid_markers: list[str] = field(default_factory=list)
-    # The descendants that the cluster has seen while it was the primary.
+    # The descendants that the cluster saw while it was still the primary.
     trial_ids: set[str] = field(default_factory=set)
 
 
@@ -64,19 +68,19 @@ class LineageRule:
 
     @classmethod
     def read_for_cluster(cls, repository: Repository, cluster_id: str) -> LineageRule:
-        """Return a rule that only says where one cluster ends. Without a promotion, this needs no manifests."""
+        """Return a rule that can only find the end of one cluster. It reads no manifests if there was no promotion."""
         if PromotionMarkers(repository, cluster_id).read_promotions():
             return cls(compute_window(repository))
-        return cls(RecoveryWindow(repository, [], set(), {}, {}))
+        return cls(RecoveryWindow(repository, manifests=[], damaged_ids=set(), damaged_manifests={}, timelines={}))
 
     # --- which markers are valid
 
     @cached_attribute
-    def _marked_ids(self) -> set[str]:
+    def _ids_with_promotion_markers(self) -> set[str]:
         return list_marked_clusters(self.window.repository)
 
     def _get_succession(self, cluster_id: str) -> _Succession:
-        if cluster_id not in self._marked_ids:
+        if cluster_id not in self._ids_with_promotion_markers:
             return _Succession()
         if cluster_id not in self._successions:
             self._successions[cluster_id] = self._read_succession(cluster_id)
@@ -86,7 +90,8 @@ class LineageRule:
         markers = PromotionMarkers(self.window.repository, cluster_id)
         succession = _Succession(trial_ids=markers.list_trials())
         for name, marker in sorted(markers.read_promotions().items()):
-            if marker is None or (takeover := self._validate_marker(cluster_id, marker)) is None:
+            takeover = None if marker is None else self._validate_marker(cluster_id, marker)
+            if marker is None or takeover is None:
                 succession.invalid_markers.append(name)
                 continue
             # A switchover writes two markers, and the standby may apply another file between them.
@@ -96,20 +101,22 @@ class LineageRule:
         return succession
 
     def _validate_marker(self, cluster_id: str, marker: PromotionMarker) -> Takeover | None:
-        """Return where the successor in a marker took over from a cluster, or None if the marker is invalid."""
+        """Return where a marker's successor took over from `cluster_id`, or None if the marker is invalid.
+
+        The marker is checked against *witnesses*: the lineages in the snapshots of the successor and its descendants.
+        """
         lineages = map(Lineage.from_manifest, self.window.manifests)
         witnesses = [lineage for lineage in lineages if marker.successor_id in lineage.cluster_ids]
         if not witnesses:
-            # The successor has no snapshot here, so the marker can only cause refusals.
+            # The successor has no snapshot here. Trusting the marker can then block a restore, but never select data.
             if marker.takeover is not None and marker.takeover.cluster_id == cluster_id:
                 return marker.takeover
             return None
-        ancestors = [
-            ancestor
-            for lineage in witnesses
-            for ancestor in lineage.ancestors[lineage.cluster_ids.index(marker.successor_id) :]
-            if ancestor.cluster_id == cluster_id
-        ]
+
+        ancestors: list[Ancestor] = []
+        for lineage in witnesses:
+            successor_ancestors = lineage.ancestors[lineage.cluster_ids.index(marker.successor_id) :]
+            ancestors += (ancestor for ancestor in successor_ancestors if ancestor.cluster_id == cluster_id)
         for ancestor in ancestors:
             if ancestor.takeover is not None:
                 return ancestor.takeover
@@ -118,62 +125,70 @@ class LineageRule:
         return None
 
     def _infer_takeover(self, ancestor: Ancestor, marker: PromotionMarker) -> Takeover | None:
-        """Return the takeover for the marker of an earlier version, whose manifests look like those after a restore.
+        """Infer the takeover for a marker from an older version, whose manifests record a promotion like a restore.
 
-        Such a marker counts only if it hides no write.
+        Returns None unless the archive proves that ending the history there would hide no write.
         """
         if not marker.signature and any(manifest.authority_fingerprints for manifest in self.window.manifests):
             return None
         position = ChangePosition(ancestor.index)
-        for timeline in self.window.list_timelines(ancestor.cluster_id)[:1]:
-            archive = timeline.archive
-            time_ms = max(timeline.list_times_ms(), default=0)
-            with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
-                if later_numbers := archive.find_files(position, timeline.end):
-                    if archive.has_data_changes(position, timeline.end):
-                        return None
-                    time_ms = archive.read_file_header(later_numbers.start).span.after_ms
-                return Takeover(ancestor.cluster_id, timeline.id, position.log_index, position.number, time_ms)
+        timelines = self.window.list_timelines(ancestor.cluster_id)
+        if not timelines:
+            return None
+
+        timeline = timelines[0]
+        archive = timeline.archive
+        time_ms = max(timeline.list_times_ms(), default=0)
+        with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
+            if later_numbers := archive.find_files(position, timeline.end):
+                if archive.has_data_changes(position, timeline.end):
+                    return None
+                time_ms = archive.read_file_header(later_numbers.start).span.after_ms
+            return Takeover(ancestor.cluster_id, timeline.id, position.log_index, position.number, time_ms)
         return None
 
     # --- where a history ends
 
     def find_end(self, timeline: Timeline, lineage: Lineage | None = None) -> TimelineEnd | None:
-        """Return where a timeline ends because its cluster was replaced. None: all of it belongs to the history.
+        """Return where a promoted standby took over from a timeline, or None if its cluster was not replaced.
 
-        A cluster knows its own promotions without a marker, so those in `lineage` come first.
+        The promotions in `lineage` take precedence over the repository's markers, because a cluster has its own record
+        of them.
         """
         ends = []
         if lineage is not None:
             for successor_id, ancestor in zip(lineage.cluster_ids, lineage.ancestors, strict=False):
                 if ancestor.takeover is not None and is_timeline_of(timeline.id, ancestor.cluster_id):
                     ends.append(TimelineEnd(ancestor.takeover, successor_id))
-        ends = [end for end in ends if not self._was_left_before(timeline, end.takeover)]
+        ends = [end for end in ends if not self._was_abandoned_before(timeline, end.takeover)]
         if not ends:
-            ends = [
-                TimelineEnd(takeover, successor_id)
-                for cluster_id in self._marked_ids
-                if is_timeline_of(timeline.id, cluster_id)
-                for successor_id, takeover in self._get_succession(cluster_id).takeovers.items()
-                if not self._was_left_before(timeline, takeover)
-            ]
-        # After two promotions, only the part that both successors have is certain.
+            ends = list(self._iterate_marked_ends(timeline))
+        # After two promotions, only the part that both successors received is certain. A successor that followed a
+        # different timeline received none of this timeline, so it sorts first.
         return min(ends, key=lambda end: (end.takeover.timeline_id == timeline.id, end.takeover.position), default=None)
 
-    def _was_left_before(self, timeline: Timeline, takeover: Takeover) -> bool:
-        """Return whether a timeline is older than the timeline of the same cluster that the standby followed."""
+    def _iterate_marked_ends(self, timeline: Timeline) -> Iterator[TimelineEnd]:
+        """Yield the ends of a timeline according to the valid promotion markers."""
+        for cluster_id in self._ids_with_promotion_markers:
+            if is_timeline_of(timeline.id, cluster_id):
+                for successor_id, takeover in self._get_succession(cluster_id).takeovers.items():
+                    if not self._was_abandoned_before(timeline, takeover):
+                        yield TimelineEnd(takeover, successor_id)
+
+    def _was_abandoned_before(self, timeline: Timeline, takeover: Takeover) -> bool:
+        """Return whether the standby followed a later timeline of the same cluster."""
         return any(
             manifest.timeline_id == takeover.timeline_id and timeline.id in manifest.earlier_timelines
             for manifest in self.window.manifests
         )
 
     def cut_timeline(self, timeline: Timeline, lineage: Lineage | None = None) -> Timeline:
-        """Return the part of a timeline that a command reads unless the user names its cluster."""
+        """Truncate a timeline at its takeover, if any. Commands read no further unless given the cluster's id."""
         end = self.find_end(timeline, lineage)
         return timeline if end is None else timeline.end_at(end.takeover, end.successor_id)
 
     def list_history(self, lineage: Lineage) -> list[Timeline]:
-        """Return the timelines of a cluster, and then those of its ancestors, each up to its takeover."""
+        """Return a cluster's timelines, followed by its ancestors' timelines, each truncated at its takeover."""
         return [self.cut_timeline(timeline, lineage) for timeline in self.window.list_timelines(*lineage.cluster_ids)]
 
     def is_after_takeover(self, manifest: Manifest, lineage: Lineage | None = None) -> bool:
@@ -187,22 +202,27 @@ class LineageRule:
     # --- which histories compete
 
     def select_timelines(self, selector: str) -> list[Timeline]:
-        """Return the one history that `--source-cluster` means, as `list_history` does. Each timeline has a snapshot.
+        """Return the timelines of the single history that the `--source-cluster` value selects, newest first.
+
+        An id selects the complete timelines of that cluster. A name, or an empty selector, selects the youngest
+        matching cluster and its matching ancestors, each truncated at its takeover. Timelines without a snapshot are
+        omitted.
 
         Raises:
             SeveralClusters: more than one history is possible.
-            UnknownSnapshot, DamagedObject: no snapshot of all databases fits the selector.
+            UnknownSnapshot, DamagedObject: no snapshot of all databases matches the selector.
         """
         window = self.window
         selected = [manifest for manifest in select_cluster_snapshots(window.manifests, selector) if manifest.complete]
         if not selected:
-            for damage in window.damaged_manifests.values():
-                raise damage
-            text = "of all databases" + (f" of cluster {selector}" if selector else "")
-            raise UnknownSnapshot(snapshot_id=text, repository=window.repository.location)
+            if window.damaged_manifests:
+                raise next(iter(window.damaged_manifests.values()))
+            description = f"of all databases of cluster {selector}" if selector else "of all databases"
+            raise UnknownSnapshot(snapshot_id=description, repository=window.repository.location)
+
         lineages = {manifest.cluster_id: Lineage.from_manifest(manifest) for manifest in selected}
         candidates = window.list_timelines(*lineages)
-        if is_cluster_named(selected, selector):
+        if is_cluster_selected_by_id(selected, selector):
             return [timeline for timeline in candidates if timeline.snapshots]
 
         def is_relevant(timeline: Timeline) -> bool:
@@ -211,10 +231,13 @@ class LineageRule:
                 return timeline.snapshots[0].cluster_id in lineages
             return bool(timeline.outline.spans)
 
+        # The youngest cluster has the most selected clusters among its ancestors.
         youngest = max(lineages.values(), key=lambda lineage: len(lineages.keys() & lineage.cluster_ids))
+        # Rivals are timelines in its lineage from which a different history may continue.
         rivals = list(filter(is_relevant, self._list_rivals(youngest)))
         names = {lineage.name for lineage in lineages.values()}
-        if rivals or lineages.keys() - youngest.cluster_ids or len(names) > 1:
+        unrelated_ids = lineages.keys() - youngest.cluster_ids
+        if rivals or unrelated_ids or len(names) > 1:
             raise self.build_choice_error([*candidates, *rivals])
         return [timeline for timeline in self.list_history(youngest) if timeline.snapshots and is_relevant(timeline)]
 
@@ -228,24 +251,28 @@ class LineageRule:
                 yield from self.window.list_timelines(cluster_id)
 
     def _list_continued_ancestors(self, lineage: Lineage) -> Iterator[Timeline]:
-        """Yield the ancestors that went on after a descendant began, as production does after a trial restore."""
+        """Yield the ancestors that kept running after a descendant started, as production does after a test restore."""
         for number, ancestor in enumerate(lineage.ancestors, 1):
             for timeline in self.window.list_timelines(ancestor.cluster_id):
-                if self.window.is_left(timeline):
+                if self.window.is_abandoned(timeline):
                     continue
                 if self._has_continued(timeline, ancestor, lineage.cluster_ids[:number]):
                     yield timeline
 
     def _has_continued(self, timeline: Timeline, ancestor: Ancestor, descendant_ids: Sequence[str]) -> bool:
+        """Return whether an ancestor's timeline kept advancing independently of the given descendants."""
         succession = self._get_succession(ancestor.cluster_id)
         for successor_id, takeover in succession.takeovers.items():
             if successor_id in descendant_ids:
                 return takeover.timeline_id != timeline.id
-        if succession.trial_ids.intersection(descendant_ids) or 0 < ancestor.end_index < timeline.end.log_index:
+        if succession.trial_ids.intersection(descendant_ids):
             return True
-        # Only the clocks can tell after a salvage, or if the ancestor has used its log indexes twice.
-        was_set_back = len(self.window.list_timelines(ancestor.cluster_id)) > 1
-        if was_set_back or (not ancestor.end_index and timeline.end.log_index > ancestor.index):
+        has_grown_since_restore = 0 < ancestor.end_index < timeline.end.log_index
+        if has_grown_since_restore:
+            return True
+        # Fall back to timestamps after a salvage, or if a rollback made the ancestor reuse its log indexes.
+        was_rolled_back = len(self.window.list_timelines(ancestor.cluster_id)) > 1
+        if was_rolled_back or (not ancestor.end_index and timeline.end.log_index > ancestor.index):
             return max(timeline.list_times_ms(), default=0) > self._find_first_time_ms(descendant_ids)
         return False
 
@@ -254,7 +281,7 @@ class LineageRule:
         return min((time_ms for timeline in timelines for time_ms in timeline.list_times_ms()), default=math.inf)
 
     def list_trials(self, cluster_id: str) -> list[Manifest]:
-        """Return the snapshots of the clusters that descend from a cluster, and have not replaced it."""
+        """Return the snapshots of all clusters that descend from this cluster without having replaced it."""
         successor_ids = self._get_succession(cluster_id).takeovers.keys()
         trials = []
         for manifest in self.window.manifests:
@@ -264,7 +291,7 @@ class LineageRule:
         return trials
 
     def record_trials(self, cluster_id: str) -> None:
-        """Store that a running primary has seen its trials. The archive of an idle cluster may not show that yet.
+        """Record that a primary was still running after its trials started. An idle archive may not show that yet.
 
         Raises:
             RepositoryFull: a marker cannot be written.
@@ -273,22 +300,22 @@ class LineageRule:
         for trial_id in trial_ids - self._get_succession(cluster_id).trial_ids:
             PromotionMarkers(self.window.repository, cluster_id).record_trial(trial_id)
 
-    def list_strangers(self, lineage: Lineage) -> list[Manifest]:
-        """Return the snapshots of relatives that have run beside a running cluster. A restore must then choose."""
+    def list_rival_snapshots(self, lineage: Lineage) -> list[Manifest]:
+        """Return the snapshots of related clusters that ran alongside this cluster, and make a restore ambiguous."""
         timelines = self._list_continued_ancestors(lineage)
         continued = [snapshot for timeline in timelines for snapshot in timeline.snapshots]
         namesakes = [snapshot for snapshot in continued if snapshot.cluster_name == lineage.name]
         return [*namesakes, *self.list_trials(lineage.cluster_id)]
 
     def check_markers(self, cluster_id: str) -> None:
-        """Raise SeveralClusters if an invalid marker leaves open where the history of a cluster ends."""
+        """Raise SeveralClusters if an invalid marker makes it unclear where a cluster's history ends."""
         if self._get_succession(cluster_id).invalid_markers:
             raise self.build_choice_error(self.window.list_timelines(cluster_id))
 
     # --- messages
 
     def describe_idle_ancestors(self, snapshot: Manifest) -> Iterator[str]:
-        """Yield a warning if the cluster of a snapshot began so soon that its ancestor may have been idle, not lost."""
+        """Yield a warning for each ancestor that may have been merely idle, not lost, when it was restored."""
         lineage = Lineage.from_manifest(snapshot)
         for number, ancestor in enumerate(lineage.ancestors, 1):
             was_restored = ancestor.end_index and not self._get_succession(ancestor.cluster_id).takeovers
@@ -302,21 +329,25 @@ class LineageRule:
                     yield (
                         f"this is the history of cluster {lineage.cluster_id}, which was restored from cluster "
                         f"{ancestor.cluster_id} while that cluster may still have been running. If that restore was "
-                        f"a trial, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
+                        f"only a test, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
                     )
 
     def build_choice_error(
         self, timelines: Sequence[Timeline], base_ids: dict[Timeline, str] | None = None
     ) -> QuiesceError:
-        """Return the error that says how to choose each timeline. `base_ids` are the snapshots that give the target."""
+        """Build a SeveralClusters error that explains how to select each of the timelines and their successors.
+
+        `base_ids` maps a timeline to the snapshot from which it can restore the requested target.
+        """
         base_ids_by_timeline = {timeline.id: base_id for timeline, base_id in (base_ids or {}).items()}
         timeline_ids = [timeline.id for timeline in timelines]
         invalid_markers = []
-        for cluster_id in sorted(self._marked_ids):
+        for cluster_id in sorted(self._ids_with_promotion_markers):
             if any(is_timeline_of(timeline.id, cluster_id) for timeline in timelines):
                 succession = self._get_succession(cluster_id)
                 timeline_ids += succession.takeovers
                 invalid_markers += succession.invalid_markers
+
         choices = ", or ".join(
             self._describe_choice(timeline_id, base_ids_by_timeline.get(timeline_id, ""))
             for timeline_id in dict.fromkeys(timeline_ids)
@@ -329,42 +360,53 @@ class LineageRule:
         return reasons.several_clusters(repository=self.window.repository.location, clusters=choices)
 
     def _describe_choice(self, timeline_id: str, base_id: str) -> str:
+        """Describe the command-line arguments that select one timeline, with facts that help the user to choose.
+
+        `base_id` is the snapshot to suggest, or empty for the newest snapshot. The result is one alternative in the
+        error message about an ambiguous restore.
+        """
         window = self.window
         timeline = window.timelines.get(timeline_id)
         if timeline is None or not timeline.ranges:
             return f"a copy of the repository for {timeline_id}, which has no usable snapshot here"
+
         last = timeline.ranges[-1]
         lineage = Lineage.from_manifest(last.snapshot)
         facts = f"cluster {lineage.name}, up to {format_time(last.end_ms)}"
         if (end := self.find_end(timeline)) is not None:
             facts += f", replaced by {end.successor_id} at {format_time(end.takeover.time_ms)}"
         selector = build_exact_selector(window.manifests, lineage.cluster_id)
-        if selector == lineage.name and lineage.cluster_id in self._marked_ids:
+        if selector == lineage.name and lineage.cluster_id in self._ids_with_promotion_markers:
+            # The id is also a name, and a name would select the cluster's successors too.
             selector = build_id_selector(lineage.cluster_id)
+
+        # These snapshots carry the timeline's id, but come from a different log than its archive.
         foreign = timeline.list_foreign_snapshots()
         if not foreign and len(window.list_timelines(lineage.cluster_id)) == 1:
             if lineage.ancestors:
                 facts += f", {describe_origin(lineage.ancestors[0])}"
             return f"--source-cluster {selector} ({facts}, newest snapshot {last.snapshot.snapshot_id})"
-        if window.is_left(timeline):
-            facts += ", before it was set back"
+
+        # The cluster has several histories, so only a snapshot id can select one.
+        if window.is_abandoned(timeline):
+            facts += ", before it was rolled back"
         options = "the same `--at`"
-        if lineage.cluster_id in self._marked_ids:
+        if lineage.cluster_id in self._ids_with_promotion_markers:
             options += f" and --source-cluster {selector}"
         choice = f"snapshot {base_id or last.snapshot.snapshot_id} with {options} ({facts})"
         if foreign:
-            choice += f", or snapshot {foreign[-1].snapshot_id} alone (it does not fit the archive)"
+            choice += f", or snapshot {foreign[-1].snapshot_id} alone (it does not match the archive)"
         return choice
 
 
-def is_cluster_named(manifests: Sequence[Manifest], selector: str) -> bool:
-    """Return whether `--source-cluster` names one cluster by its id. A name also stands for its successors."""
+def is_cluster_selected_by_id(manifests: Sequence[Manifest], selector: str) -> bool:
+    """Return whether `--source-cluster` specifies exactly one cluster by id. A name also covers its successors."""
     selected = select_cluster_snapshots(manifests, selector)
     cluster_ids = {manifest.cluster_id for manifest in selected}
     return len(cluster_ids) == 1 and selector not in ("", selected[-1].cluster_name)
 
 
 def describe_origin(parent: Ancestor) -> str:
-    """Return how a cluster came from its nearest ancestor."""
+    """Describe how a cluster was created from its nearest ancestor."""
     verb = "restored" if parent.takeover is None else "promoted"
     return f"{verb} from {parent.cluster_id}"

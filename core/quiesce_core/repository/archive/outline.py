@@ -1,10 +1,10 @@
-"""What an archive covers: its outline, and the summaries that make the outline cheap.
+"""Computes the *outline* of an archive: the ranges of the log that it covers, and its gaps.
 
-A summary describes a full group of change files. It can be built again, and no restore depends on it. If it is missing
-or damaged, the headers of the files are read instead.
+To avoid reading the header of every change file, each full group of 1,000 files gets a *summary* object. Summaries can
+be rebuilt, and no restore depends on them. If a summary is missing or damaged, the file headers are read instead.
 
-A month of steady writes gives 1,300 groups, and a coordinator needs the outline several times an hour. So each process
-remembers the headers that it has read, and lists the groups that it has found complete only in turns.
+A month of steady writes produces 1,300 groups, and a coordinator needs the outline several times an hour. Each process
+therefore caches the headers that it has read. Groups that it found complete are listed again only in rotation.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.storage.storage import ObjectInfo
 
-# If the changes of a group are longer without their bodies, its summary lacks them. Such a group has large files,
-# so the number of requests no longer decides how long it takes to read them.
+# If a group's changes exceed this size even without their bodies, the summary omits them. Such a group has large
+# files, so its read time is not dominated by the number of requests anyway.
 MAX_SUMMARY_BYTES = 8 << 20
-# The memory that is reserved for the listing of a group. So 16 of them run at a time.
+# The memory reserved for listing one group, which allows 16 concurrent listings.
 _LISTING_BYTES = 2 << 20
-# Each outline lists this many of the groups that were complete before, and more if a round would otherwise take more
-# than _MAX_TURNS outlines. A coordinator checks at least 48 times a day, so it notices a lost file within a day.
+# Each outline lists this many complete groups again, or more if a full rotation would otherwise take more than
+# _MAX_TURNS outlines. A coordinator checks at least 48 times a day, so it detects a lost file within a day.
 RELISTED_GROUPS = 32
 _MAX_TURNS = 48
 # Enough for the groups that have no summary yet.
@@ -56,21 +56,22 @@ class SummarizedFile(msgspec.Struct, frozen=True, array_like=True):
 class ArchiveOutline:
     """The unbroken ranges and the gaps of an archive, in order. Missing and damaged files are gaps, too."""
 
-    # The files that the archive should have, and those of them that are missing or damaged.
+    # The file numbers that the archive should contain, and the ranges among them that are missing or damaged.
     numbers: range
     lost_numbers: list[range] = field(default_factory=list)
-    # The files that name another file as the one before them.
+    # The files whose `previous` digest does not match the file before them.
     unchained_numbers: list[int] = field(default_factory=list)
     spans: list[ArchiveSpan] = field(default_factory=list)
     # The number of changes in each Unix minute that has any.
     changes_by_minute: Counter[int] = field(default_factory=Counter)
-    # The digest of the last file, and the length of the files that were listed.
+    # The digest of the last file.
     digest: str = ""
+    # The total size of the listed files.
     listed_bytes: int = 0
 
     @property
     def ranges(self) -> list[ArchiveSpan]:
-        """The spans that have all their changes."""
+        """The spans whose changes are all present."""
         return [span for span in self.spans if not span.gap]
 
     @property
@@ -79,7 +80,11 @@ class ArchiveOutline:
         return [span for span in self.spans if span.gap]
 
     def add_header(self, header: ChangeFileHeader | SummaryHeader) -> None:
-        """Extend the outline by a file or a group. If files before it are absent, they become a gap."""
+        """Extend the outline by one change file, or by a whole group of files given its summary.
+
+        Files are numbered consecutively, and each stores its predecessor's digest in `previous`. If a number is
+        skipped or that digest does not match, a gap is inserted first.
+        """
         if isinstance(header, SummaryHeader):
             numbers = archive_format.list_group_numbers(header.number)
             spans = header.spans
@@ -88,24 +93,35 @@ class ArchiveOutline:
             numbers = range(header.number, header.number + 1)
             spans = [_get_span(header)]
             digest = header.digest
-        if numbers.start != self.numbers.stop or (self.spans and header.previous != self.digest):
-            if numbers.start == self.numbers.stop and header.previous:
+
+        is_next_number = numbers.start == self.numbers.stop
+        breaks_chain = bool(self.spans) and header.previous != self.digest
+        if not is_next_number or breaks_chain:
+            if is_next_number and header.previous:
                 self.unchained_numbers.append(numbers.start)
             self.add_loss(numbers.start, spans[0].after, spans[0].after_ms)
+
+        # Merge the new ranges of log positions into the last one where possible.
         self.spans[-1:] = join_spans([*self.spans[-1:], *spans])
         self.changes_by_minute.update(header.changes_by_minute)
         self.numbers = range(self.numbers.start, numbers.stop)
         self.digest = digest
 
     def add_loss(self, next_number: int, until: ChangePosition, until_ms: int) -> None:
-        """Extend the outline by a gap for the files before a number."""
+        """Append a gap that reaches `until`, for the files from the current end up to, but excluding, `next_number`."""
         if lost := range(self.numbers.stop, next_number):
             reason = f"change file {lost[0]} is" if len(lost) == 1 else f"change files {lost[0]} to {lost[-1]} are"
             reason += " missing or damaged"
             self.lost_numbers.append(lost)
         else:
             reason = f"change file {next_number} does not follow the file before it"
-        after, after_ms = (self.spans[-1].until, self.spans[-1].until_ms) if self.spans else (ChangePosition(0), 0)
+
+        if self.spans:
+            after = self.spans[-1].until
+            after_ms = self.spans[-1].until_ms
+        else:
+            after = ChangePosition(0)
+            after_ms = 0
         until = max(after, until)
         until_ms = max(after_ms, until_ms)
         self.spans.append(
@@ -116,7 +132,7 @@ class ArchiveOutline:
 
 
 def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
-    """Return the span of a file. Earlier versions recorded no clock jumps, but a time that is ahead reveals one."""
+    """Return a file's span. Older versions recorded no clock skew, so infer it if the span ends in the future."""
     span = header.span
     if span.skewed_ms is None and span.until_ms - header.written_ms > CLOCK_TOLERANCE_MS:
         return replace(span, skewed_ms=((min(span.after_ms, header.written_ms), span.until_ms),))
@@ -125,30 +141,30 @@ def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
 
 @dataclass(slots=True)
 class _ArchiveMemory:
-    """What this process has learned about one archive. Other threads use it at the same time.
+    """This process's cache for one archive, which is shared between threads.
 
-    Headers are remembered by the entry of their object in a listing, and only if that entry has a version. So an object
-    that was replaced is read again.
+    Headers are keyed by the object's listing entry, and are cached only if that entry includes a version. An object
+    that was replaced is therefore read again.
     """
 
     summaries: dict[ObjectInfo, SummaryHeader] = field(default_factory=dict)
     files: dict[ObjectInfo, ChangeFileHeader] = field(default_factory=dict)
-    # The digests of the summaries whose groups had all their files. The group that was listed longest ago comes first.
+    # The summary digest of each group that had all its files when it was last listed. Least recently listed first.
     complete_groups: dict[int, str] = field(default_factory=dict)
 
     def select_skipped_groups(self, groups: Sequence[int], summaries: dict[int, SummaryHeader]) -> set[int]:
-        """Return the complete groups whose turn has not come."""
+        """Return the complete groups that are not due to be listed again yet."""
         digests = {group: summaries[group].digest for group in groups if group in summaries}
         for group, digest in list(self.complete_groups.items()):
             if digests.get(group) != digest:
                 self.complete_groups.pop(group, None)
         waiting = list(self.complete_groups)
         due_count = max(RELISTED_GROUPS, math.ceil(len(waiting) / _MAX_TURNS))
-        # A lifecycle rule of the bucket deletes the oldest files first, so the oldest group is never skipped.
+        # Never skip the oldest group, because a bucket lifecycle rule would delete the oldest files first.
         return (digests.keys() & waiting[due_count:]).difference(groups[:1])
 
     def record_listing(self, group: int, summary: SummaryHeader | None) -> None:
-        """Note that a group was listed, and that it matches this summary. None: it matches none."""
+        """Record that a group was just listed. Pass its summary if the listing matched it, and None otherwise."""
         self.complete_groups.pop(group, None)
         if summary is not None:
             self.complete_groups[group] = summary.digest
@@ -165,65 +181,103 @@ def _get_memory(archive: Archive) -> _ArchiveMemory:
 def describe_archive(
     archive: Archive, damaged_names: Collection[str] | None = None, *, trust_summaries: bool = True
 ) -> ArchiveOutline:
-    """Return the outline of an archive, from listings and headers. `damaged_names` default to the damage notes.
+    """Compute which ranges an archive covers and where it has gaps, using only listings and headers.
 
-    It shows each file that is missing or has a wrong length. A changed byte may show only after a check has noted it.
-    In an archive with more than RELISTED_GROUPS groups, a file that is lost after this process has listed it may show
-    only in a later call. Without `trust_summaries`, this lists all groups and reads the headers of all files.
+    Files that are missing or have the wrong size become gaps. Other corruption may be visible only through
+    `damaged_names`, which defaults to the objects that repository checks marked as damaged.
+
+    Complete groups of files are listed again only in rotation. With more than RELISTED_GROUPS groups, a newly lost
+    file may therefore show up only in a later call. Pass `trust_summaries=False` to list every group and read every
+    file header.
     """
     if damaged_names is None:
         damaged_names = markers.read_damaged_objects(archive.repository.objects)
-    files = filter(None, map(archive_format.parse_change_file_name, damaged_names))
-    damaged = {number for cluster_id, number in files if cluster_id == archive.timeline_id}
-    first_group = archive.read_first_group()
-    # These come before the listings, so that files which are written meanwhile do not look lost.
-    recorded_end = archive.read_recorded_end(first_group)
-    summaries = read_summary_headers(archive, first_group)
-    first_number = archive_format.list_group_numbers(first_group).start
-    outline = ArchiveOutline(range(first_number, first_number))
-    groups = archive.list_groups(first_group)
-    next_number = archive_format.list_group_numbers(max(summaries, default=-1)).stop
+    damaged_files = filter(None, map(archive_format.parse_change_file_name, damaged_names))
+    damaged_numbers = {number for timeline_id, number in damaged_files if timeline_id == archive.timeline_id}
     memory = _get_memory(archive) if trust_summaries else _ArchiveMemory()
-    skipped_groups = memory.select_skipped_groups(groups, summaries) - set(map(archive_format.get_group, damaged))
-    requests = ((group, _LISTING_BYTES) for group in groups if group not in skipped_groups)
-    listings = run_ahead(archive.list_file_objects, requests, archive.repository.location)
-    read_files: deque[tuple[ObjectInfo, ChangeFileHeader]] = deque(maxlen=_MAX_REMEMBERED_FILES)
-    has_new_loss = False
-    for group in groups:
-        summary = summaries.get(group) if trust_summaries else None
-        if summary is not None and group in skipped_groups:
-            outline.listed_bytes += summary.group_bytes
-            outline.add_header(summary)
-            continue
-        infos = next(listings)
-        next_number = max(next_number, max(infos, default=-1) + 1)
-        group_bytes = sum(info.size for info in infos.values())
-        outline.listed_bytes += group_bytes
-        if summary is not None and summary.group_bytes == group_bytes and damaged.isdisjoint(infos):
-            outline.add_header(summary)
-            memory.record_listing(group, summary if all(info.version for info in infos.values()) else None)
-            continue
-        has_new_loss |= group in memory.complete_groups
-        memory.record_listing(group, None)
-        for header in _read_listed_headers(archive, infos, recorded_end, damaged, memory):
-            outline.add_header(header)
-            if (info := infos.get(header.number)) and info.version:
-                read_files.append((info, header))
-    listings.close()
-    memory.files = dict(read_files)
-    if has_new_loss and skipped_groups:
-        # Whatever has damaged one group may have damaged others.
+    first_group = archive.read_first_group()
+
+    scan = _OutlineScan(archive, first_group, damaged_numbers, memory)
+    scan.add_groups(trust_summaries=trust_summaries)
+    if scan.has_new_loss and scan.has_skipped_groups:
+        # Whatever damaged one group may have damaged the skipped groups too, so start again and list them all.
         memory.complete_groups.clear()
         return describe_archive(archive, damaged_names)
-    # Files after the last readable one are lost if the recorded end, a summary or a listing shows that they existed.
-    if recorded_end and recorded_end.number >= outline.numbers.stop:
-        outline.add_loss(recorded_end.number + 1, recorded_end.position, recorded_end.time_ms)
-    if next_number > outline.numbers.stop:
-        # It is unknown where these files ended, so this gap has no length.
-        outline.add_loss(next_number, ChangePosition(0), 0)
-    # Files that retention has deleted meanwhile are not lost.
-    was_pruned = outline.lost_numbers and archive.read_first_group() > first_group
-    return describe_archive(archive, damaged_names, trust_summaries=trust_summaries) if was_pruned else outline
+
+    outline = scan.finish()
+    if outline.lost_numbers and archive.read_first_group() > first_group:
+        # Retention deleted files during the scan. Start again, so that they are not reported as lost.
+        return describe_archive(archive, damaged_names, trust_summaries=trust_summaries)
+    return outline
+
+
+class _OutlineScan:
+    """One pass over an archive to build its outline: call `add_groups`, and then `finish`."""
+
+    def __init__(self, archive: Archive, first_group: int, damaged_numbers: set[int], memory: _ArchiveMemory) -> None:
+        self._archive = archive
+        self._damaged_numbers = damaged_numbers
+        self._memory = memory
+        # Read the end and the summaries before any listing, so that files written in between do not look lost.
+        self._recorded_end = archive.read_recorded_end(first_group)
+        self._summaries = read_summary_headers(archive, first_group)
+        self._groups = archive.list_groups(first_group)
+        first_number = archive_format.list_group_numbers(first_group).start
+        self._outline = ArchiveOutline(range(first_number, first_number))
+        # One more than the highest file number that appears in a summary or a listing.
+        self._next_number = archive_format.list_group_numbers(max(self._summaries, default=-1)).stop
+        self._headers_to_cache: deque[tuple[ObjectInfo, ChangeFileHeader]] = deque(maxlen=_MAX_REMEMBERED_FILES)
+        self.has_skipped_groups = False
+        # Whether a group that used to be complete no longer is.
+        self.has_new_loss = False
+
+    def add_groups(self, *, trust_summaries: bool) -> None:
+        """Add all groups in order. A complete group that was listed recently is taken from its summary alone."""
+        skipped_groups = self._memory.select_skipped_groups(self._groups, self._summaries)
+        skipped_groups -= set(map(archive_format.get_group, self._damaged_numbers))
+        self.has_skipped_groups = bool(skipped_groups)
+
+        requests = ((group, _LISTING_BYTES) for group in self._groups if group not in skipped_groups)
+        listings = run_ahead(self._archive.list_file_objects, requests, self._archive.repository.location)
+        for group in self._groups:
+            summary = self._summaries.get(group) if trust_summaries else None
+            if summary is not None and group in skipped_groups:
+                self._outline.listed_bytes += summary.group_bytes
+                self._outline.add_header(summary)
+            else:
+                self._add_listed_group(group, next(listings), summary)
+        listings.close()
+        self._memory.files = dict(self._headers_to_cache)
+
+    def _add_listed_group(self, group: int, infos: dict[int, ObjectInfo], summary: SummaryHeader | None) -> None:
+        """Add a group from its summary if that matches the listing `infos`, and otherwise from its file headers."""
+        memory = self._memory
+        self._next_number = max(self._next_number, max(infos, default=-1) + 1)
+        group_bytes = sum(info.size for info in infos.values())
+        self._outline.listed_bytes += group_bytes
+        if summary is not None and summary.group_bytes == group_bytes and self._damaged_numbers.isdisjoint(infos):
+            self._outline.add_header(summary)
+            is_cacheable = all(info.version for info in infos.values())
+            memory.record_listing(group, summary if is_cacheable else None)
+            return
+
+        self.has_new_loss |= group in memory.complete_groups
+        memory.record_listing(group, None)
+        for header in _read_listed_headers(self._archive, infos, self._recorded_end, self._damaged_numbers, memory):
+            self._outline.add_header(header)
+            if (info := infos.get(header.number)) and info.version:
+                self._headers_to_cache.append((info, header))
+
+    def finish(self) -> ArchiveOutline:
+        """Return the outline, with a gap for any files that are known to have existed after the last readable file."""
+        outline = self._outline
+        recorded_end = self._recorded_end
+        if recorded_end and recorded_end.number >= outline.numbers.stop:
+            outline.add_loss(recorded_end.number + 1, recorded_end.position, recorded_end.time_ms)
+        if self._next_number > outline.numbers.stop:
+            # It is unknown where these files ended, so this gap has zero length.
+            outline.add_loss(self._next_number, ChangePosition(0), 0)
+        return outline
 
 
 def _read_listed_headers(
@@ -233,10 +287,16 @@ def _read_listed_headers(
     damaged: set[int],
     memory: _ArchiveMemory,
 ) -> list[ChangeFileHeader]:
-    """Return the readable headers of the files in the listing of a group, in order, except the `damaged` numbers."""
-    # A listing may lack a file that was written during it, and yet have the next one. That can only happen after the
-    # recorded end, so those numbers are read too, without a known size.
-    unlisted = range(max(recorded_end.number + 1, min(infos)), max(infos)) if recorded_end and infos else ()
+    """Return the readable file headers of one group in order, from the cache where possible.
+
+    `infos` is the group's listing, keyed by file number. The numbers in `damaged` are skipped.
+    """
+    # A listing may miss a file that was written while it ran, and yet include the next file. That can happen only
+    # after the recorded end, so try all numbers from there on. A size of 0 means "unknown".
+    unlisted = range(0)
+    if recorded_end and infos:
+        unlisted = range(max(recorded_end.number + 1, min(infos)), max(infos))
+
     headers: list[ChangeFileHeader] = []
     unread_sizes: dict[int, int] = {}
     for number in sorted({*infos, *unlisted} - damaged):
@@ -251,7 +311,7 @@ def _read_listed_headers(
 
 
 def join_spans(spans: Iterable[ArchiveSpan]) -> list[ArchiveSpan]:
-    """Return successive spans, with neighbours joined if both are unbroken, or gaps for the same reason."""
+    """Merge adjacent spans if neither is a gap, or if both are gaps for the same reason."""
     joined: list[ArchiveSpan] = []
     for span in spans:
         if joined and (last := joined[-1]).gap == span.gap:
@@ -269,7 +329,7 @@ def join_spans(spans: Iterable[ArchiveSpan]) -> list[ArchiveSpan]:
 
 
 def read_file_headers(archive: Archive, sizes: dict[int, int]) -> Iterator[ChangeFileHeader | DamagedObject]:
-    """Yield the header or the damage of each file in the result of `Archive.list_files`."""
+    """Yield the header, or else the error, for each file in `sizes`, which maps numbers to sizes (0 if unknown)."""
 
     def read_header(number: int) -> ChangeFileHeader | DamagedObject:
         try:
@@ -281,7 +341,11 @@ def read_file_headers(archive: Archive, sizes: dict[int, int]) -> Iterator[Chang
 
 
 def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, SummaryHeader]:
-    """Return the headers of the summaries from a group on, as far as they can be read."""
+    """Return the readable summary headers from `first_group` on, by group number.
+
+    A summary is one object that describes a full group of consecutive change files. Headers are cached by object
+    version, so only new or modified summaries are read.
+    """
     infos = archive.repository.objects.list_objects(f"{storage.SUMMARIES}/{archive.folder}")
     infos_by_group = {
         group: info for info in infos if (group := archive_format.parse_summary_group(info.name)) is not None
@@ -296,9 +360,11 @@ def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, Su
             return archive.read_header(name, group, SummaryHeader, infos_by_group[group].size)
         return None
 
+    # Each request is (group, size in bytes). A size of 0 exempts headers from the read-ahead's byte limit.
     requests = [(group, 0) for group in infos_by_group if group >= first_group and group not in headers]
     for header in filter(None, run_ahead(read_header, requests, archive.repository.location)):
         headers[header.number] = header
+
     memory.summaries = {
         info: headers[group] for group, info in infos_by_group.items() if group in headers and info.version
     }
@@ -306,7 +372,7 @@ def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, Su
 
 
 def read_summarized_files(archive: Archive, group: int) -> list[SummarizedFile] | None:
-    """Return all files of a group from its summary. None: it is missing or damaged, or lacks the changes."""
+    """Return a group's files from its summary, or None if the summary is missing, damaged, or omits the changes."""
     name = archive_format.format_summary_name(archive.timeline_id, group)
     try:
         header, data = archive.read_object(name, group, SummaryHeader)
@@ -318,9 +384,9 @@ def read_summarized_files(archive: Archive, group: int) -> list[SummarizedFile] 
 
 
 def summarize_full_groups(archive: Archive) -> int:
-    """Write the summaries that are missing, and return their number. A group with a damaged file gets none.
+    """Write the missing summaries, and return how many were written. A group with a damaged file is skipped.
 
-    It may take minutes, because it reads the files of these groups. Several processes may do it at the same time.
+    This may take minutes, because it reads the files of those groups. Several processes may run it concurrently.
     """
     groups = archive.list_groups(archive.read_first_group())[:-1]
     summarized = read_summary_headers(archive)
@@ -328,7 +394,7 @@ def summarize_full_groups(archive: Archive) -> int:
     for group in groups:
         if group not in summarized:
             with contextlib.suppress(DamagedObject):
-                # Equal files give an equal summary, so it may replace a damaged one.
+                # Overwriting is safe, even over a damaged summary, because the same files produce the same summary.
                 name = archive_format.format_summary_name(archive.timeline_id, group)
                 archive.repository.objects.replace(name, build_summary(archive, group))
                 count += 1
@@ -336,34 +402,38 @@ def summarize_full_groups(archive: Archive) -> int:
 
 
 def build_summary(archive: Archive, group: int) -> bytes:
-    """Return the summary of a full group. Raises DamagedObject if one of its files is missing or damaged."""
+    """Verify a full group of change files, and return its encoded summary. Raises DamagedObject for a bad file."""
     sizes = archive.list_files(group)
-    headers = list[ChangeFileHeader]()
-    for header in read_file_headers(archive, {n: sizes.get(n, 0) for n in archive_format.list_group_numbers(group)}):
+    # Include the numbers that the listing lacks, so that a missing file causes an error.
+    all_sizes = {number: sizes.get(number, 0) for number in archive_format.list_group_numbers(group)}
+    headers: list[ChangeFileHeader] = []
+    for header in read_file_headers(archive, all_sizes):
         if isinstance(header, DamagedObject):
             raise header
         if headers:
             archive.check_chain(headers[-1], header)
         headers.append(header)
+
     files = _summarize_files(archive, headers)
     counts: Counter[int] = Counter()
     for header in headers:
         counts.update(header.changes_by_minute)
-    return archive_format.encode_object(
+    _, data = archive_format.encode_object(
         SummaryHeader,
         files,
-        cluster_id=archive.timeline_id,
+        timeline_id=archive.timeline_id,
         number=group,
         previous=headers[0].previous,
         last=headers[-1].digest,
         group_bytes=sum(sizes.values()),
         spans=join_spans(map(_get_span, headers)),
         changes_by_minute=dict(counts),
-    )[1]
+    )
+    return data
 
 
 def _summarize_files(archive: Archive, headers: Sequence[ChangeFileHeader]) -> list[SummarizedFile]:
-    """Return the files with their changes, without the bodies. Return none if that exceeds MAX_SUMMARY_BYTES."""
+    """Return the files with their changes stripped of bodies, or an empty list if they exceed MAX_SUMMARY_BYTES."""
     files = {header.number: SummarizedFile(header.number, header.span, []) for header in headers}
     numbers = [header.number for header in headers if header.changes_by_minute]
     total_bytes = 0
@@ -376,7 +446,8 @@ def _summarize_files(archive: Archive, headers: Sequence[ChangeFileHeader]) -> l
                 change.ClearField("key_owners")
                 if change.HasField("schema"):
                     change.schema.ClearField("definition")
-                files[file.header.number].messages.append(message := change.SerializeToString())
+                message = change.SerializeToString()
+                files[file.header.number].messages.append(message)
                 total_bytes += len(message)
                 if total_bytes > MAX_SUMMARY_BYTES:
                     return []

@@ -1,8 +1,8 @@
-"""Promotion markers: how a promoted standby tells the old primary, and later restores, that it has taken over.
+"""Promotion markers: small objects that inform the old primary, and later restores, that a standby has taken over.
 
-The promotion and the cancellation of one demotion compete for the same name, so at most one of them succeeds. The
-repository is not trusted: a primary stops only for a marker with a valid signature. lineage_rule.py decides what a
-marker means for a restore. See docs/formats/archive.md.
+After a primary is demoted, either the standby is promoted or the demotion is cancelled. Both outcomes try to create
+the same object, so at most one succeeds. The repository is not trusted, so a primary stops only for a marker with a
+valid signature. lineage_rule.py decides what a marker means for a restore. See docs/formats/archive.md.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.manifest import Takeover
 
-# The names of the markers that say nothing about a completed promotion, even if they are damaged.
+# Markers with these names never indicate a completed promotion, even if they are damaged.
 _TRIAL_PREFIX = "beside-"
 _CLAIM = "claim"
 
 
 def list_marked_clusters(repository: Repository) -> set[str]:
-    """Return the ids of the clusters about which a repository may have markers."""
+    """Return the ids of the clusters for which a repository may contain markers."""
     return set(filter(None, map(parse_archive_folder, repository.objects.list_folders(storage.PROMOTIONS))))
 
 
 class PromotionMarker(msgspec.Struct, frozen=True):
-    """The cluster `successor_id` has replaced a primary. Without a successor, a demotion was cancelled."""
+    """Records that cluster `successor_id` replaced a primary or, without a successor, that a demotion was cancelled."""
 
     successor_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
-    # Empty: the successor has no certificates.
+    # Empty if the successor has no certificates.
     signature: str = ""
-    # None in a cancellation, and in the marker of an earlier version.
+    # None in a cancellation, and in markers written by older versions.
     takeover: Takeover | None = None
-    # Only in the claim of a standby, which names no successor and so stops no primary.
+    # Set only in a standby's claim, which has no successor and therefore never stops a primary.
     claimant_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
 
 
@@ -52,10 +52,12 @@ class PromotionMarkers:
         self._store = MarkerStore(repository.objects, PromotionMarker, self._prefix)
 
     def put(self, marker: PromotionMarker, demoted_at: ChangePosition | None = None) -> PromotionMarker:
-        """Store a marker unless its name is taken, and return the stored one. With `demoted_at`, it decides a demotion.
+        """Store a marker unless one with the same name exists, and return whichever marker is now stored.
+
+        With `demoted_at`, the marker is named after that demotion, so the first marker decides its outcome.
 
         Raises:
-            DamagedObject: the marker that has the name cannot be read.
+            DamagedObject: the existing marker is unreadable.
         """
         return self._put_first(f"{self._prefix}/{demoted_at or marker.successor_id}.json", marker)
 
@@ -63,11 +65,11 @@ class PromotionMarkers:
         if self._repository.objects.put_if_absent(name, seal_json(marker)):
             return marker
         if (stored := self._store.read(name)) is None:
-            raise self._repository.build_damage_error(name, "it was deleted at this moment")
+            raise self._repository.build_damage_error(name, "it was deleted concurrently")
         return stored
 
     def read_promotions(self) -> dict[str, PromotionMarker | None]:
-        """Return the markers by the name of their object, without cancellations. None stands for a damaged one."""
+        """Return the promotion markers by object name, excluding cancellations. A damaged marker maps to None."""
         markers: dict[str, PromotionMarker | None] = {
             name: None
             for name, subject in self._store.list_names()
@@ -86,7 +88,7 @@ class PromotionMarkers:
         return {marker.successor_id for marker in self.read_promotions().values() if marker is not None}
 
     def record_trial(self, trial_id: str) -> None:
-        """Store that the primary was still running when a cluster that descends from it had made a snapshot."""
+        """Record that the primary was still running after its descendant `trial_id` took a snapshot."""
         name = f"{self._prefix}/{_TRIAL_PREFIX}{format_archive_folder(trial_id)}.json"
         self._repository.objects.put_if_absent(name, seal_json(PromotionMarker()))
 
@@ -96,10 +98,10 @@ class PromotionMarkers:
         return set(filter(None, (parse_archive_folder(subject.removeprefix(_TRIAL_PREFIX)) for subject in subjects)))
 
     def copy_to(self, target: Repository) -> None:
-        """Copy the markers that another repository lacks.
+        """Copy the markers that are missing from another repository.
 
         Raises:
-            DamagedObject: a marker cannot be read. All others are copied.
+            DamagedObject: a marker is unreadable. All other markers were still copied.
         """
         damages = []
         for name, _ in self._store.list_names():
@@ -112,11 +114,11 @@ class PromotionMarkers:
             raise damages[0]
 
     def remove_promotions(self) -> None:
-        """Remove all markers except cancellations, which keep old tokens invalid."""
+        """Remove the promotion markers and the claim. Cancellations remain, because they keep old tokens invalid."""
         for name in self.read_promotions():
             self._store.remove(name)
         self._store.remove(f"{self._prefix}/{_CLAIM}.json")
 
     def claim_succession(self, standby_id: str) -> str:
-        """Claim the right to a promotion, and return the id of the first claimant. Raises DamagedObject."""
+        """Claim the promotion for a standby, and return the id of the first claimant. Raises DamagedObject."""
         return self._put_first(f"{self._prefix}/{_CLAIM}.json", PromotionMarker(claimant_id=standby_id)).claimant_id

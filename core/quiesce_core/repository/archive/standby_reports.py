@@ -1,7 +1,7 @@
-"""Standby reports: how a primary learns the progress of its standbys, without a connection between the sites.
+"""Standbys report their progress to the primary through the repository, so the sites need no direct connection.
 
-Reports only feed monitoring and the check before a demotion. No restore or promotion depends on them, so they are not
-signed. See docs/formats/archive.md.
+Reports are used only for monitoring and for the check before a demotion. No restore or promotion depends on them, so
+they are not signed. See docs/formats/archive.md.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ _HOUR_MS = 3_600_000
 
 
 class StandbyReport(msgspec.Struct, frozen=True):
-    """What a standby says about itself. Times are Unix milliseconds."""
+    """The state that a standby reports. Times are Unix milliseconds."""
 
     cluster_id: Annotated[str, msgspec.Meta(max_length=100)]
-    # How far it has applied the archive. This time is from the clocks of the primary.
+    # How far it has applied the archive. `time_ms` is from the primary's clocks.
     position: ChangePosition
     time_ms: Annotated[int, msgspec.Meta(ge=0)]
-    # From the clock of the standby. It only makes each report differ from the previous one.
+    # From the standby's clock. It ensures that each report differs from the previous one.
     written_ms: int
     is_promoted: bool = False
-    # Why it cannot follow the archive.
+    # Why it cannot follow the archive, or empty if it can.
     error: Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARACTERS)] = ""
 
 
 class StandbyReports:
     """The reports to one primary in one repository. Every method may raise RepositoryUnusable.
 
-    Keep an instance between calls, because it remembers what saves requests to a bucket.
+    Reuse an instance between calls, because its cache saves requests to the bucket.
     """
 
     def __init__(self, repository: Repository, primary_id: str) -> None:
@@ -61,13 +61,13 @@ class StandbyReports:
         if infos.pop(self._request_name, None) is None:
             self._check_repository_exists()
             self._objects.put_if_absent(self._request_name, b"")
-        # A standby has two objects for a moment in each hour.
+        # Once an hour, a standby briefly has two report objects.
         newest_infos = sorted(infos.values(), key=lambda info: info.modified_ms)[-2 * MAX_STANDBYS :]
         self._cache = {info: report for info in newest_infos if (report := self._read_report(info)) is not None}
         return list({report.cluster_id: report for report in self._cache.values()}.values())
 
     def _check_repository_exists(self) -> None:
-        # An empty listing may be that of a lost mount, where a write would create the directory.
+        # An empty listing may mean that the file system is not mounted. A write would then create a stray directory.
         if not self._store.exists(storage.FORMAT):
             raise RepositoryUnusable(repository=self._repository.location, detail=f"{storage.FORMAT} is missing")
 
@@ -75,7 +75,7 @@ class StandbyReports:
         if info.version and info in self._cache:
             return self._cache[info]
         self._repository.reload_rotated_keys()
-        # A damaged report counts as silence, and must not hide the others.
+        # Treat a damaged report as missing, so that it does not hide the others.
         with contextlib.suppress(DamagedObject):
             return self._store.read(info.name)
         return None
@@ -90,14 +90,14 @@ class StandbyReports:
         if not self._store.exists(self._request_name):
             return
         subject = format_archive_folder(report.cluster_id)
-        # A versioned bucket keeps each overwritten report. A new name in each hour limits the versions of one object,
+        # A versioned bucket keeps every overwritten report. Changing the name hourly limits the versions per object,
         # while a new name for each report would fill the listings with delete markers.
         name = f"{self._prefix}/{subject}.{report.written_ms // _HOUR_MS}.json"
         self._repository.reload_rotated_keys()
         self._objects.replace(name, seal_json(report))
         if name != self._written_name:
             self._written_name = name
-            with warn_on_error("old reports of the standby are not removed", RepositoryUnusable):
+            with warn_on_error("could not remove old standby reports", RepositoryUnusable):
                 for old_name, _ in self._store.list_names(subject):
                     if old_name != name:
                         self._store.remove(old_name)

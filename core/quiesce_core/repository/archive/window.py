@@ -1,9 +1,12 @@
 """The recovery window: what a repository can restore. `compute_window` derives it from the repository alone.
 
-The status, the metrics, each recovery target, copies and retention all use this answer, so they cannot disagree.
-A timeline is one unbroken sequence of changes of a cluster, with its snapshots and its archive. A cluster gets another
-timeline only if its disks were set back. All times are Unix milliseconds.
-See docs/formats/archive.md, "The recovery window".
+The status, metrics, recovery targets, copies and retention all use this one result, so they cannot disagree.
+
+A *timeline* is one linear sequence of a cluster's changes, with its snapshots and its archive. A cluster starts another
+timeline only if its disks were rolled back. A *span* is a stretch of the archive, and a *range* is the stretch that can
+be restored from one snapshot.
+
+All times are Unix milliseconds. See docs/formats/archive.md, "The recovery window".
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from quiesce_core.snapshot.manifest import Manifest, SnapshotState, Takeover
 
 
 class Period(msgspec.Struct, frozen=True, order=True):
-    """Times that can be restored, with both ends. Or times that cannot, if `gap` says why."""
+    """A period, including both endpoints. It is restorable unless `gap` gives a reason why not."""
 
     start_ms: int
     end_ms: int
@@ -39,9 +42,9 @@ class Period(msgspec.Struct, frozen=True, order=True):
 
 
 class RecoveryRange(NamedTuple):
-    """The positions from a snapshot up to `end`, which the snapshot and the changes in `span` restore.
+    """The positions from a snapshot up to `end`, which can be restored from that snapshot and the changes in `span`.
 
-    `end` is the next usable snapshot, or the end of the span. Without a span, the range is only the snapshot.
+    `end` is the next usable snapshot, or the end of the span. Without a span, the range covers only the snapshot.
     """
 
     snapshot: Manifest
@@ -56,25 +59,25 @@ class RecoveryRange(NamedTuple):
         return get_snapshot_position(self.snapshot)
 
     def end_at(self, takeover: Takeover) -> RecoveryRange:
-        """Return the part of the range that a promoted standby has. Its snapshot must not be after the takeover."""
+        """Return the part of the range that a promoted standby received. It must not start after the takeover."""
         end_ms = max(min(self.end_ms, takeover.time_ms - 1), self.start_ms)
         return self._replace(end=min(self.end, takeover.position), end_ms=end_ms)
 
 
 def get_snapshot_position(manifest: SnapshotState) -> ChangePosition:
-    """Return the position of a snapshot. It has the effects of all changes up to there."""
+    """Return the position of a snapshot, which includes the effects of all changes up to that position."""
     return ChangePosition(manifest.log_position.index)
 
 
 @dataclass(eq=False)
 class Timeline:
-    """One timeline of a cluster. Its archive is read at the first use, which may raise RepositoryUnusable.
+    """One timeline of a cluster. Its archive is read lazily, so any method may raise RepositoryUnusable.
 
     Args:
-        archive: its changes. There may be none.
-        snapshots: its snapshots of all databases, in the order of the log.
-        damaged_ids: the snapshots that need a missing or damaged object.
-        damaged_names: the objects that a check has found damaged.
+        archive: its archive, which may be empty.
+        snapshots: its snapshots of all databases, in log order.
+        damaged_ids: the snapshots that depend on a missing or damaged object.
+        damaged_names: the objects that a repository check marked as damaged.
         takeover, successor_id: see `end_at`.
     """
 
@@ -96,17 +99,18 @@ class Timeline:
         return describe_archive(self.archive, self.damaged_names)
 
     def end_at(self, takeover: Takeover, successor_id: str = "") -> Timeline:
-        """Return a timeline whose ranges and periods end where a standby took over. Its archive stays whole.
+        """Return a copy whose ranges and periods end where a standby took over. Its archive is not truncated.
 
         It has no ranges if the standby followed another timeline of the cluster.
         """
         timeline = replace(self, takeover=takeover, successor_id=successor_id)
         if "outline" in vars(self):
+            # Share the cached outline, so that the archive is not read again.
             vars(timeline)["outline"] = self.outline
         return timeline
 
     def add_file(self, header: ChangeFileHeader) -> bool:
-        """Extend the timeline by a new change file, without a request. False: the window must be computed again."""
+        """Append a new change file without reading the repository. Return False if the window must be recomputed."""
         if (header.number, header.previous) != (self.outline.numbers.stop, self.outline.digest):
             return False
         self.outline.add_header(header)
@@ -120,10 +124,14 @@ class Timeline:
         abandoned_ids = {snapshot_id for snapshot in self.snapshots for snapshot_id in snapshot.abandoned_snapshots}
         for snapshot in self.snapshots:
             is_usable = snapshot.snapshot_id not in self.damaged_ids and snapshot.snapshot_id not in abandoned_ids
-            if is_usable and (new_range := self._build_range(snapshot)) is not None:
-                if ranges and new_range.span is not None and ranges[-1].span is new_range.span:
-                    ranges[-1] = ranges[-1]._replace(end=new_range.start, end_ms=new_range.start_ms)
-                ranges.append(new_range)
+            new_range = self._build_range(snapshot) if is_usable else None
+            if new_range is None:
+                continue
+            if ranges and new_range.span is not None and ranges[-1].span is new_range.span:
+                # Within a span, each range ends where the next snapshot takes over.
+                ranges[-1] = ranges[-1]._replace(end=new_range.start, end_ms=new_range.start_ms)
+            ranges.append(new_range)
+
         if (takeover := self.takeover) is None:
             return ranges
         if takeover.timeline_id != self.id:
@@ -131,50 +139,61 @@ class Timeline:
         return [part.end_at(takeover) for part in ranges if part.start <= takeover.position]
 
     def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
-        """Return all that a snapshot can restore. None: the archive shows that the snapshot is of another timeline."""
+        """Return the range from a snapshot to the end of the unbroken archive span that contains it.
+
+        If no span continues the snapshot, the range covers only the snapshot itself. Returns None if the archive
+        shows that the snapshot comes from a different log, normally because its checkpoint is not in the span.
+        """
         position = get_snapshot_position(snapshot)
         time_ms = snapshot.log_position.time_ms
-        for span in (span for span in self.outline.ranges if span.after <= position <= span.until):
+        for span in self.outline.ranges:
+            if not span.after <= position <= span.until:
+                continue
             if not snapshot.checkpoint_log_time_ms:
-                # No checkpoint can prove the timeline. But a snapshot cannot be newer than the changes after it.
+                # There is no checkpoint to compare. But a snapshot cannot be newer than the changes that follow it.
                 if time_ms > span.until_ms + CLOCK_TOLERANCE_MS:
                     return None
             elif span.after.log_index == position.log_index:
-                continue  # the proof may be in the gap before this span
+                continue  # the checkpoint may be in the gap before this span
             elif (checkpoint := span.find_checkpoint(snapshot)) is None:
                 return None
             else:
-                # Unlike the time in the manifest, this one is in order with the times of the changes.
+                # Unlike the manifest's time, the checkpoint's time is consistent with the change timestamps.
                 time_ms = max(checkpoint.time_ms, span.after_ms)
-            # More changes with the time `until_ms` may follow.
-            return RecoveryRange(snapshot, time_ms, span.until, max(span.until_ms - 1, time_ms), span)
-        return RecoveryRange(snapshot, time_ms, position, time_ms)
+            # Exclude `until_ms` itself, because more changes with that timestamp may follow.
+            end_ms = max(span.until_ms - 1, time_ms)
+            return RecoveryRange(snapshot, start_ms=time_ms, end=span.until, end_ms=end_ms, span=span)
+        return RecoveryRange(snapshot, start_ms=time_ms, end=position, end_ms=time_ms)
 
     def list_foreign_snapshots(self) -> list[Manifest]:
-        """Return the snapshots that have the id of this timeline, but come from another log than its archive."""
+        """Return the snapshots that carry this timeline's id, but come from a different log than its archive."""
         return [snapshot for snapshot in self.snapshots if self._build_range(snapshot) is None]
 
     def find_range(self, position: ChangePosition) -> RecoveryRange | None:
-        """Return the range with the nearest snapshot that restores a position."""
+        """Return the range that restores a position from the nearest snapshot, or None."""
         return next((part for part in reversed(self.ranges) if part.start <= position <= part.end), None)
 
     def list_joined_ranges(self, part: RecoveryRange) -> list[RecoveryRange]:
-        """Return a range together with those that no gap separates from it."""
+        """Return `part` and all ranges that are connected to it without a gap, in order."""
         return [other for other in self.ranges if other is part or (part.span and other.span is part.span)]
 
     @property
     def end(self) -> ChangePosition:
-        """The latest position of which the repository has any trace, even if it cannot be restored."""
-        ends = [*(span.until for span in self.outline.spans[-1:]), *map(get_snapshot_position, self.snapshots[-1:])]
+        """The latest position that the repository has any evidence of, even if it cannot be restored."""
+        ends = []
+        if self.outline.spans:
+            ends.append(self.outline.spans[-1].until)
+        if self.snapshots:
+            ends.append(get_snapshot_position(self.snapshots[-1]))
         return max(ends, default=ChangePosition(0))
 
     def list_times_ms(self) -> list[int]:
-        """Return the times of the snapshots, and those at which the parts of the archive begin and end."""
+        """Return the start and end times of all archive spans, and the times of all snapshots."""
         times_ms = [time_ms for span in self.outline.spans for time_ms in (span.after_ms, span.until_ms)]
         return [*times_ms, *(snapshot.log_position.time_ms for snapshot in self.snapshots)]
 
     def explain_lost_end(self) -> str:
-        """Return why the newest state cannot be restored, or an empty text if it can."""
+        """Return why the newest state cannot be restored, or an empty string if it can."""
         reached = self.ranges[-1].end if self.ranges else ChangePosition(0)
         for gap in reversed(self.outline.gaps):
             has_unknown_end = gap is self.outline.spans[-1] and gap.after == gap.until
@@ -184,10 +203,10 @@ class Timeline:
             return ""
         if self.snapshots and (snapshot_id := self.snapshots[-1].snapshot_id) in self.damaged_ids:
             return f"snapshot {snapshot_id} needs an object that is missing or damaged"
-        return "no snapshot is the base of the newest changes"
+        return "the newest changes have no base snapshot"
 
     def list_clock_gaps(self, *, with_downtime: bool = True) -> list[Period]:
-        """Return the times that cannot select a position. The positions themselves can be restored."""
+        """Return the periods with unreliable timestamps. They can be restored by position, but not by time."""
         spans = self.outline.spans
         faults = list(find_wrong_times([jump for span in spans for jump in span.clock_jumps]))
         wrong = [interval for span in spans for interval in span.skewed_ms or ()]
@@ -197,24 +216,24 @@ class Timeline:
         return gaps + [Period(*interval, "the cluster was down, or its clocks jumped") for interval in unknown]
 
     def list_restorable_times(self, ranges: Collection[RecoveryRange]) -> list[Period]:
-        """Return the times that select a position in these ranges."""
-        wrong = [(gap.start_ms, gap.end_ms) for gap in self.list_clock_gaps()]
-        whole = merge_intervals((part.start_ms, part.end_ms) for part in ranges)
-        return [Period(*times) for interval in whole for times in subtract_intervals(interval, wrong)]
+        """Return the periods within these ranges that can be restored by time."""
+        unreliable = [(gap.start_ms, gap.end_ms) for gap in self.list_clock_gaps()]
+        covered = merge_intervals((part.start_ms, part.end_ms) for part in ranges)
+        return [Period(*times) for interval in covered for times in subtract_intervals(interval, unreliable)]
 
     def measure_ms(self, ranges: Collection[RecoveryRange]) -> int:
-        """Return the length of the restorable times in these ranges. A jump of the clocks adds nothing to it."""
+        """Return the total restorable time in these ranges, excluding clock jumps."""
         return sum(period.end_ms - period.start_ms for period in self.list_restorable_times(ranges))
 
     def list_gaps(self) -> Iterator[Period]:
-        """Yield the times that each gap of the archive has cost: they last until the next snapshot."""
+        """Yield the period that each archive gap makes unrestorable, which lasts until the next snapshot."""
         for gap in self.outline.gaps:
             start_ms = gap.after_ms if gap.after.log_index else min(self.list_times_ms())
             later_ms = (part.start_ms for part in self.ranges if part.span and part.start >= gap.until)
             yield Period(start_ms, next(later_ms, self.outline.spans[-1].until_ms), gap.gap)
 
     def list_periods(self) -> list[Period]:
-        """Return the times that the archive restores, and its gaps, in order."""
+        """Return the archive's restorable periods and its gaps, in order."""
         restorable = self.list_restorable_times([part for part in self.ranges if part.span])
         end_ms = math.inf if self.takeover is None else self.takeover.time_ms
         gaps = [gap for gap in (*self.list_gaps(), *self.list_clock_gaps()) if gap.start_ms < end_ms]
@@ -223,70 +242,79 @@ class Timeline:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryWindow:
-    """All that a repository can restore, and its damage. The dicts and sets have ids of snapshots or timelines."""
+    """Everything that a repository can restore, and its damage."""
 
     repository: Repository
-    # The readable manifests, the oldest first, and those of them that need a missing or damaged object.
+    # The readable manifests, oldest first.
     manifests: list[Manifest]
+    # The ids of the snapshots that depend on a missing or damaged object.
     damaged_ids: set[str]
+    # The error for each unreadable manifest, by snapshot id.
     damaged_manifests: dict[str, DamagedObject]
+    # By timeline id.
     timelines: dict[str, Timeline]
 
     def get_timeline(self, timeline_id: str) -> Timeline:
-        """Return a timeline. It is empty if the repository has nothing of it."""
+        """Return a timeline, which is empty if the repository contains no data for it."""
         return self.timelines.setdefault(timeline_id, Timeline(Archive(self.repository, timeline_id), []))
 
-    def is_left(self, timeline: Timeline) -> bool:
-        """Return whether an operator has confirmed a new lineage after a timeline."""
+    def is_abandoned(self, timeline: Timeline) -> bool:
+        """Return whether a timeline was abandoned, because an operator confirmed a new lineage after it."""
         return any(timeline.id in manifest.earlier_timelines for manifest in self.manifests)
 
     def list_timelines(self, *cluster_ids: str) -> list[Timeline]:
-        """Return the timelines of clusters in the given order. The present timeline of a cluster is its first."""
-        timelines = sorted(self.timelines.values(), key=self.is_left)
+        """Return the timelines of the clusters in the given order. Each cluster's current timeline comes first."""
+        timelines = sorted(self.timelines.values(), key=self.is_abandoned)
         return [timeline for owner in cluster_ids for timeline in timelines if is_timeline_of(timeline.id, owner)]
 
     def find_retention_starts(
         self, timeline_ids: Collection[str], window_ms: int, is_owned: Callable[[Manifest], bool]
     ) -> dict[str, int]:
-        """Return from which log index on each timeline is needed to restore `window_ms` of time. The newest is first.
+        """Return, by timeline id, the first log index that retention must keep for `window_ms` of restorable time.
 
-        This counts restorable time backwards from the end of the archive, and reads no clock. So neither a clock that
-        jumps, nor an archiver that has stopped, lets retention delete the window.
+        `timeline_ids` must be ordered newest first. The window is extended back to a snapshot that passes `is_owned`.
+        Timelines that are not needed are omitted.
+
+        Restorable time is counted backwards from the end of the archive, without reading a clock. Neither a clock jump
+        nor a stopped archiver can therefore make retention delete the window.
         """
         starts: dict[str, int] = {}
+        remaining_ms = window_ms
         for timeline in map(self.get_timeline, timeline_ids):
             for part in reversed(timeline.ranges):
-                window_ms -= timeline.measure_ms([part])
-                if window_ms <= 0 and part.span and is_owned(part.snapshot):
+                remaining_ms -= timeline.measure_ms([part])
+                if remaining_ms <= 0 and part.span and is_owned(part.snapshot):
                     return starts | {timeline.id: part.start.log_index}
+            # This timeline is too short to fill the window, so keep all of it.
             if timeline.outline.spans:
                 starts[timeline.id] = timeline.outline.spans[0].after.log_index
             elif not starts:
-                # A copy gets its snapshots before its change files.
+                # The archive may still arrive, because a repository copy receives snapshots before change files.
                 starts[timeline.id] = 0
         return starts
 
     def find_sole_base_end_ms(self, manifest: Manifest) -> int:
-        """Return up to when the times after a snapshot cannot be restored without it. 0: there are none."""
+        """Return the end of the period that can be restored only from this snapshot, or 0 if there is none."""
         timeline = self.get_timeline(manifest.timeline_id)
         part = timeline.find_range(get_snapshot_position(manifest))
-        is_first = (
-            part and part.span and timeline.list_joined_ranges(part)[0].snapshot.snapshot_id == manifest.snapshot_id
-        )
-        return part.end_ms if part and is_first else 0
+        if part is None or part.span is None:
+            return 0
+        first_snapshot = timeline.list_joined_ranges(part)[0].snapshot
+        return part.end_ms if first_snapshot.snapshot_id == manifest.snapshot_id else 0
 
 
 def compute_window(repository: Repository) -> RecoveryWindow:
     """Return the recovery window of a repository. Raises RepositoryUnusable.
 
-    It lists all objects, but reads only manifests and headers. So it knows each object that is missing or has a wrong
-    length, and those with changed bytes that a check has noted.
+    It lists all objects, but reads only manifests and headers. It therefore detects objects that are missing or have
+    the wrong size, but corrupted contents only if a repository check has marked them as damaged.
     """
     damages: list[DamagedObject] = []
     manifests = repository.list_snapshots(damages.append)
     damaged_names = markers.read_damaged_objects(repository.objects)
     listing = ObjectListing(repository, damaged_names)
     damaged_ids = {manifest.snapshot_id for manifest in manifests if not listing.is_intact(manifest)}
+
     timeline_ids = sorted({*list_archived_timelines(repository), *(manifest.timeline_id for manifest in manifests)})
     timelines = {key: Timeline(Archive(repository, key), [], damaged_ids, damaged_names) for key in timeline_ids}
     for manifest in sorted(manifests, key=get_snapshot_position):

@@ -1,7 +1,10 @@
-"""Encrypts the objects of a repository, over any storage. Format: docs/formats/repository.md, "Encryption".
+"""The encryption layer between a repository and its storage. Format: docs/formats/repository.md, "Encryption".
 
-The encryption is deterministic: equal content under equal names gives equal bytes. So packs are still stored once, and
-no nonce is ever used for two contents.
+An encrypted object is a header (magic bytes, master key id and salt) followed by 64 KiB chunks. Each chunk is
+"sealed", that is encrypted and authenticated, separately with AES-GCM, so that a byte range can be read on its own.
+
+Encryption is deterministic: the salt, and with it the object's key, is derived from the name and the content. As a
+result packs are still deduplicated, and a nonce is never reused with the same key for different content.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ _MAX_CACHED_HEADERS = 10_000
 
 
 class MasterKey(msgspec.Struct, frozen=True):
-    """A key for objects, and the id by which an object refers to it."""
+    """A key that encrypts objects. The header of each object references its master key by `id`."""
 
     id: bytes
     key: bytes
@@ -42,10 +45,11 @@ class MasterKey(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The master keys, the oldest first, and the user's key and slot that gave access to them.
+    """The master keys of a repository, oldest first, with the user key and the key slot that unlocked them.
 
-    `slot` is empty if they come from a recovery kit. `read_only` is set if the repository lacks its format file or a
-    current slot. The kit may be old, and then new objects would get a master key that a rotation has replaced.
+    `slot` is empty if the master keys come from a recovery kit. `read_only` is set if the repository has no format
+    file or no current slot. Writing is unsafe in that case, because the kit may be outdated, and new objects would
+    be encrypted with a master key that has been rotated out.
     """
 
     slot: str
@@ -55,17 +59,17 @@ class Keyring:
 
 
 class EncryptedStore:
-    """Encrypts and authenticates each object together with its name.
+    """An object store that encrypts each object, and authenticates it together with its name.
 
-    The names of packs and page tables are encrypted, too, because they are digests of their content. Other names,
-    lengths and times remain visible. `unlock` reads the keys again.
+    The names of packs and page tables are also encrypted, because they are content digests. All other names, sizes
+    and timestamps remain visible. `unlock` is called to reload the keyring after a key rotation.
     """
 
     def __init__(self, inner: ObjectStore, keyring: Keyring, unlock: Callable[[], Keyring] | None = None) -> None:
         self.inner = inner
         self._unlock = unlock
         self._set_keyring(keyring)
-        # The headers of objects from which ranges were read, by name.
+        # Object headers by name, cached to save a request in `get_range`.
         self._headers: dict[str, bytes] = {}
         self._name_cipher = AESSIV(_derive_subkey(keyring.master_keys[0].key, "names", 64))
 
@@ -74,7 +78,7 @@ class EncryptedStore:
         self.keyring = keyring
 
     def reload_rotated_keys(self) -> None:
-        """Read the keys again if the slot that gave them is gone: a rotation removes all slots.
+        """Reload the keyring if its slot no longer exists. This detects a key rotation, which replaces all slots.
 
         Raises:
             RepositoryKeyRequired: the key of this process no longer opens the repository.
@@ -92,11 +96,11 @@ class EncryptedStore:
 
     @property
     def location(self) -> str:
-        """The location of the storage, as messages show it to users."""
+        """The storage location, for display in messages."""
         return self.inner.location
 
     def to_stored_name(self, name: str) -> str:
-        """Return the name that an object has in the storage."""
+        """Return the name under which an object is kept in the underlying store."""
         folder, _, rest = name.partition("/")
         if folder not in (PACKS, TABLES) or not rest:
             return name
@@ -116,55 +120,60 @@ class EncryptedStore:
         return f"{folder}/{digest[:2]}/{digest}.{extension}"
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
-        """Encrypt and store an object. Return False if the name is taken."""
+        """Encrypt and store an object. Return False if an object with this name already exists."""
         self.refuse_if_read_only()
         return self.inner.put_if_absent(self.to_stored_name(name), self._encrypt(name, data))
 
     def replace(self, name: str, data: bytes) -> None:
-        """Encrypt and store an object in the place of a damaged one."""
+        """Encrypt and store an object, overwriting a damaged one."""
         self.refuse_if_read_only()
         self.inner.replace(self.to_stored_name(name), self._encrypt(name, data))
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
-        """Return a whole object of at most `limit` bytes."""
+        """Read and decrypt an entire object. `limit` is the maximum plaintext size in bytes."""
         ciphertext = self.inner.get(self.to_stored_name(name), _to_ciphertext_length(limit))
         return self._decrypt(name, ciphertext[:_HEADER_BYTES], memoryview(ciphertext)[_HEADER_BYTES:], 0, last=True)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object. It is shorter if the object ends earlier.
+        """Return `length` bytes of plaintext starting at `offset`, or fewer if the object is shorter.
 
-        It takes one request. The first range of an object may take another one, for the header.
+        One request fetches all chunks that overlap the range. Decrypting them also needs the object's header, which
+        costs a second request unless it is cached or the range starts in the first chunk.
         """
         if length <= 0:
             return b""
         stored_name = self.to_stored_name(name)
-        first_chunk = offset // _CHUNK_BYTES
-        end_chunk = -(-(offset + length) // _CHUNK_BYTES)
-        start = _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES if first_chunk else 0
-        end = _HEADER_BYTES + end_chunk * _SEALED_CHUNK_BYTES
-        # One more byte shows whether the last chunk of the object is among these.
-        fetched = memoryview(self.inner.get_range(stored_name, start, end - start + 1))
+        first_chunk, offset_in_chunk = divmod(offset, _CHUNK_BYTES)
+        end_chunk = -(-(offset + length) // _CHUNK_BYTES)  # rounded up
+        includes_header = first_chunk == 0
+        fetch_start = 0 if includes_header else _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES
+        fetch_length = _HEADER_BYTES + end_chunk * _SEALED_CHUNK_BYTES - fetch_start
+
+        # The final chunk of an object has a special nonce. Ask for an extra byte to find out whether we have it.
+        fetched = memoryview(self.inner.get_range(stored_name, fetch_start, fetch_length + 1))
         if not fetched:
             return b""
-        chunks = fetched[0 if first_chunk else _HEADER_BYTES : end - start]
+        includes_last_chunk = len(fetched) <= fetch_length
+        chunks_start = _HEADER_BYTES if includes_header else 0
+        chunks = fetched[chunks_start:fetch_length]
 
         def decrypt_range(header: bytes) -> bytes:
-            data = self._decrypt(name, header, chunks, first_chunk, last=len(fetched) <= end - start)
+            data = self._decrypt(name, header, chunks, first_chunk, last=includes_last_chunk)
             if len(self._headers) >= _MAX_CACHED_HEADERS:
                 self._headers.clear()
             self._headers[name] = header
-            return data[offset % _CHUNK_BYTES : offset % _CHUNK_BYTES + length]
+            return data[offset_in_chunk : offset_in_chunk + length]
 
-        if not first_chunk:
+        if includes_header:
             return decrypt_range(bytes(fetched[:_HEADER_BYTES]))
         if cached_header := self._headers.get(name):
-            # A repair may have replaced the object since, with a newer master key.
+            # The cached header is stale if a repair has rewritten the object with a newer master key.
             with contextlib.suppress(DamagedObject):
                 return decrypt_range(cached_header)
         return decrypt_range(self.inner.get_range(stored_name, 0, _HEADER_BYTES))
 
     def get_size(self, name: str) -> int:
-        """Return the length of an object in bytes, before its encryption."""
+        """Return the plaintext size of an object in bytes."""
         return _to_plaintext_length(self.inner.get_size(self.to_stored_name(name)))
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
@@ -178,79 +187,84 @@ class EncryptedStore:
         return self.inner.list_folders(prefix)
 
     def list_archived_objects(self, prefix: str) -> set[str]:
-        """Return the names of the archived objects below `prefix/`."""
+        """Return the names of the objects under `prefix/` that are in an archive storage class."""
         return set(filter(None, map(self._decrypt_name, self.inner.list_archived_objects(prefix))))
 
     def delete(self, name: str) -> None:
-        """Remove an object durably. It is no error if it does not exist."""
+        """Durably delete an object, if it exists."""
         self.refuse_if_read_only()
         self.inner.delete(self.to_stored_name(name))
 
     def check_initializable(self) -> None:
-        """Check that a new repository can begin here."""
+        """Check that a new repository can be created here."""
         self.inner.check_initializable()
 
     def check_writable(self) -> None:
-        """Write something and remove it."""
+        """Check write access by creating and deleting a probe object."""
         self.refuse_if_read_only()
         self.inner.check_writable()
 
     def remove_stale_temp_files(self, now_s: float) -> None:
-        """Remove the files that dead writers have left."""
+        """Remove temporary files left behind by crashed writers."""
         self.inner.remove_stale_temp_files(now_s)
 
     def abort_writes(self) -> None:
-        """Remove what this process is writing."""
+        """Discard this process's unfinished writes."""
         self.inner.abort_writes()
 
     def has_unknown_master_key(self, name: str) -> bool:
-        """Return whether an object is encrypted with a master key that the keyring lacks. It reads only the header."""
+        """Return whether an object's header references a master key that is not in the keyring."""
         header = self.inner.get_range(self.to_stored_name(name), 0, len(_MAGIC) + ID_BYTES)
         return header.startswith(_MAGIC) and header[len(_MAGIC) :] not in self._keys
 
     def refuse_if_read_only(self) -> None:
-        """Raise RepositoryUnusable if a recovery kit has opened the repository only for reading."""
+        """Raise RepositoryUnusable if the repository was opened read-only with a recovery kit."""
         if self.keyring.read_only:
             detail = (
-                "it can only be read, because `format.json` or the key objects for this recovery kit are missing. "
-                "After a key rotation, that is intended: use the new kit. "
-                f"Otherwise `{format_repair_command(self.location)}` puts them back"
+                "it is read-only, because `format.json` or the key objects for this recovery kit are missing. "
+                "If the keys were rotated, use the new kit. "
+                f"Otherwise run `{format_repair_command(self.location)}` to recreate the missing objects"
             )
             raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _encrypt(self, name: str, data: bytes) -> bytes:
+        """Return the stored form of an object, encrypted with the newest master key."""
         newest_key = self.keyring.master_keys[-1]
         salt = blake3(name.encode() + b"\0", key=_derive_subkey(newest_key.key, "salt")).update(data).digest()
         cipher = self._build_cipher(name, newest_key.key, salt)
         chunk_count = max(1, -(-len(data) // _CHUNK_BYTES))
         ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
         ciphertext[:_HEADER_BYTES] = _MAGIC + newest_key.id + salt
+
         plaintext = memoryview(data)
         target = memoryview(ciphertext)
         offset = _HEADER_BYTES
         for chunk_index in range(chunk_count):
             chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]
             end = offset + len(chunk) + _TAG_BYTES
-            cipher.encrypt_into(
-                _build_nonce(chunk_index, last=chunk_index == chunk_count - 1), chunk, None, target[offset:end]
-            )
+            nonce = _build_nonce(chunk_index, last=chunk_index == chunk_count - 1)
+            cipher.encrypt_into(nonce, chunk, None, target[offset:end])
             offset = end
         return bytes(ciphertext)
 
     def _decrypt(self, name: str, header: bytes, chunks: memoryview, first_chunk: int, *, last: bool) -> bytes:
-        """Return the content of successive chunks. `first_chunk` is the number of the first one.
+        """Authenticate and decrypt consecutive chunks of an object. Raises DamagedObject if that fails.
 
-        `last` is whether they include the last chunk of the object.
+        The nonce of a chunk depends on its position, so `first_chunk` gives the index of the first of `chunks`
+        within the object, and `last` specifies whether they reach the end of the object.
         """
-        key = self._keys.get(header[len(_MAGIC) : len(_MAGIC) + ID_BYTES])
-        if key is None and header.startswith(_MAGIC) and not self.keyring.slot:
+        key_id = header[len(_MAGIC) : len(_MAGIC) + ID_BYTES]
+        key = self._keys.get(key_id)
+        keys_are_from_kit = not self.keyring.slot
+        if key is None and header.startswith(_MAGIC) and keys_are_from_kit:
             detail = (
                 "its master key is not in the recovery kit. If the keys were rotated after the kit was written, use a "
                 "newer kit, or restore an older snapshot by its id"
             )
             raise self._build_damage_error(name, detail)
         if not header.startswith(_MAGIC) or len(header) < _HEADER_BYTES or key is None or len(chunks) < _TAG_BYTES:
-            raise self._build_damage_error(name, "it is not encrypted with a key of this repository")
+            raise self._build_damage_error(name, "it is not encrypted with any of this repository's keys")
+
         cipher = self._build_cipher(name, key, header[-_SALT_BYTES:])
         chunk_count = -(-len(chunks) // _SEALED_CHUNK_BYTES)
         data = bytearray(len(chunks) - chunk_count * _TAG_BYTES)
@@ -262,9 +276,7 @@ class EncryptedStore:
                 nonce = _build_nonce(first_chunk + chunk_index, last=last and chunk_index == chunk_count - 1)
                 cipher.decrypt_into(nonce, sealed_chunk, None, target[offset : offset + len(sealed_chunk) - _TAG_BYTES])
         except (InvalidTag, ValueError):
-            raise self._build_damage_error(
-                name, "its bytes were changed, or it was stored under another name"
-            ) from None
+            raise self._build_damage_error(name, "decryption failed, so it was modified or renamed") from None
         return bytes(data)
 
     def _build_cipher(self, name: str, key: bytes, salt: bytes) -> AESGCM:
@@ -279,7 +291,7 @@ def _derive_subkey(key: bytes, purpose: str, length: int = 32) -> bytes:
 
 
 def _build_nonce(chunk_index: int, *, last: bool) -> bytes:
-    # The flag detects an object that was cut at the end of a chunk.
+    # The `last` flag makes decryption fail for an object that was truncated at a chunk boundary.
     return chunk_index.to_bytes(11, "big") + bytes((last,))
 
 

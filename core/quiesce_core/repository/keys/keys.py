@@ -1,7 +1,8 @@
-"""The keys of an encrypted repository. Format: docs/formats/repository.md, "Encryption".
+"""Key management for encrypted repositories. Format: docs/formats/repository.md, "Encryption".
 
-The objects are encrypted with random master keys. Each key that a user has opens one object below `keys/`, which
-contains the master keys. So keys can be added and removed without a change of any snapshot.
+Objects are encrypted with random master keys. Each user key (a generated key or a passphrase) opens one key slot:
+an object under `keys/` that contains an encrypted copy of the master keys. User keys can therefore be added and
+removed without rewriting any snapshot. A rotation appends a new master key and replaces all slots.
 """
 
 from __future__ import annotations
@@ -57,22 +58,25 @@ from quiesce_core.snapshot.containers import (
     unseal_json_as,
 )
 
-# The key that nodes and coordinators use, and the key that is kept outside of the cluster.
+# The label of the key that nodes and coordinators use.
 CLUSTER_LABEL = "cluster"
+# The label of the key that is kept outside the cluster.
 RECOVERY_LABEL = "recovery"
 _FORMAT = 1
 _MASTER_KEY_BYTES = 32
 _MIN_PASSPHRASE = 12
-# The second recommended option of RFC 9106, section 4. It takes about 0.7 s.
+# A constant nonce is safe, because each slot key is derived with a random salt and encrypts only one message.
+_SLOT_NONCE = bytes(12)
+# Argon2id parameters: the second recommended option of RFC 9106, section 4. One derivation takes about 0.7 s.
 _ITERATIONS = 3
 _LANES = 4
 PASSPHRASE_MEMORY_KIB = 64 << 10
-# Each opened object in `keys/` with the digest of the user's key. A passphrase would otherwise cost 0.7 s each time.
+# Decrypted slots by (location, slot name, user key digest). Without this cache, a passphrase costs 0.7 s per use.
 _UNLOCKED_SLOTS: dict[tuple[str, str, bytes], tuple[MasterKey, ...]] = {}
 
 
 class KeySlot(msgspec.Struct, frozen=True, kw_only=True):
-    """An object below `keys/`. `master_keys` is encrypted with a key that is derived from the user's key and `salt`."""
+    """An object under `keys/`. `master_keys` is encrypted with a key derived from the user key and `salt`."""
 
     label: str
     created_ms: int
@@ -89,31 +93,32 @@ def create_repository(
     lock_days: int = 0,
     compression: Compression = DEFAULT_COMPRESSION,
 ) -> None:
-    """Create a repository.
+    """Create an empty repository by writing its key slots and its format file.
 
     Args:
-        address: an address as users write it.
-        keys: the users' keys by label. Each of them opens the repository. Without keys, it is not encrypted.
-        now_ms: Unix milliseconds.
-        lock_days: days after a snapshot during which its objects cannot be deleted.
+        address: a directory path or a bucket URL.
+        keys: the user keys by label. Any one of them opens the repository. If empty, it is not encrypted.
+        now_ms: the creation time of the keys, in Unix milliseconds.
+        lock_days: for how many days object lock protects a new snapshot from deletion.
         compression: how backups compress full segments.
 
     Raises:
         UnsupportedAddress, RepositoryFull: as in `open_repository`.
-        RepositoryUnusable: also if there is a repository already, or if the storage cannot lock objects.
+        RepositoryUnusable: also if a repository already exists, or if the storage does not support object lock.
         InvalidRequest: a passphrase is too short, or `keys` is empty although a key is configured.
     """
     location = parse_repository_address(address)
     master_keys = (generate_master_key(),)
-    protection = Protection(uuid.uuid4().hex, bool(keys), lock_days)
+    protection = Protection(uuid.uuid4().hex, encrypted=bool(keys), lock_days=lock_days)
     if not keys and needs_encryption(location):
         raise InvalidRequest(
             detail=f"{KEY_FILE_VARIABLE} is set, so the repository must be encrypted. Run "
-            f"`{format_init_command(location, protection)}`. For a plain one, "
+            f"`{format_init_command(location, protection)}`. To allow an unencrypted repository, "
             f"set {PLAIN_VARIABLE}={shlex.quote(str(location))}"
         )
+
     objects = open_store(location)
-    exists_error = RepositoryUnusable(repository=objects.location, detail="there is a repository already")
+    exists_error = RepositoryUnusable(repository=objects.location, detail="a repository already exists at this address")
     try:
         objects.get(FORMAT)
     except FileNotFoundError:
@@ -123,23 +128,26 @@ def create_repository(
     if lock_days:
         check_lockable(location)
     objects.check_initializable()
-    # The format file comes last. So the repository is not used before all its keys are stored.
+
+    # Write the format file last, so that the repository cannot be used before all its keys are stored.
     for label, key in keys.items():
         add_key(objects, protection.id, master_keys, key, label, now_ms)
     format_file = FormatFile(protection, compression)
-    if parse_format_file(objects, create_format_file(objects, format_file)) != format_file:
-        raise exists_error
+    stored_format_file = parse_format_file(objects, create_format_file(objects, format_file))
+    if stored_format_file != format_file:
+        raise exists_error  # another process created a repository here concurrently
 
 
 def generate_key() -> str:
-    """Return a new random key of 160 bits, such as `QK-7RZK-…`. It can be printed and typed."""
+    """Return a new random 160-bit key, in a form that is easy to print and type, such as `QK-7RZK-…`."""
     return format_key(base64.b32encode(secrets.token_bytes(20)).decode())
 
 
 def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) -> Keyring:
-    """Return the master keys of a repository.
+    """Return the master keys of a repository, by opening one of its key slots with a key from `key_file`.
 
-    If `keys/` gives fewer of them than a recovery kit has, the result has those of the kit, and is read-only.
+    A recovery kit also carries its own copy of the master keys. If no slot opens, or the slot does not contain all
+    of the kit's master keys, the kit's copy is used instead and the keyring is read-only.
 
     Raises:
         RepositoryKeyRequired: no key opens the repository.
@@ -148,20 +156,22 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
         raise reasons.repository_key_required(repository=objects.location, detail=key_file.problem)
     slots = read_key_slots(objects)
     keyring = open_key_slots(objects, repository_id, slots, key_file.keys)
-    kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
+
+    kit_repository = key_file.kit.find_repository(repository_id) if key_file.kit else None
     if kit_repository and kit_repository.encrypted:
         master_keys = decode_master_keys(kit_repository)
-        # Slots from before a rotation may have been put back, so that new snapshots use a master key that has leaked.
+        # An attacker may have replayed slots from before a rotation, to make new snapshots use a leaked master key.
         if keyring is None or keyring.master_keys[: len(master_keys)] != master_keys:
-            return Keyring("", master_keys, read_only=True)
+            return Keyring(slot="", master_keys=master_keys, read_only=True)
     if keyring is not None:
         return keyring
+
     if slots:
         detail = find_typing_error(repository_id, slots, key_file.keys) or "no key in the file opens it"
     else:
         detail = (
-            f"its key objects in `{KEYS}/` are missing or damaged, so only its recovery kit opens it. With the kit, "
-            f"`{format_repair_command(objects.location)}` puts them back"
+            f"its key objects in `{KEYS}/` are missing or damaged, so only its recovery kit opens it. To recreate "
+            f"them from the kit, run `{format_repair_command(objects.location)}`"
         )
     raise reasons.repository_key_required(repository=objects.location, detail=detail)
 
@@ -169,38 +179,45 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
 def open_key_slots(
     objects: ObjectStore, repository_id: str, slots: Mapping[str, KeySlot], typed_keys: Sequence[str]
 ) -> Keyring | None:
-    """Return the keyring of the first key that opens a slot, or None. The keys may be typed from paper."""
-    # If a rotation was interrupted, a key can open an old and a new slot. Only the new one has all master keys.
+    """Try each key on each slot, and return the keyring for the first match, or None.
+
+    The keys may have been typed by hand, so look-alike characters and other Unicode forms are tried too.
+    """
+    # After an interrupted rotation, a key may open an old and a new slot. Prefer the slot with more master keys.
     names = sorted(slots, key=lambda name: (len(slots[name].master_keys), slots[name].created_ms), reverse=True)
-    # Random keys come first, because they need no slow hash.
-    keys = [spelling for key in typed_keys for spelling in list_spellings(key)]
-    keys += [*typed_keys, *(variant for key in typed_keys for variant in list_passphrase_variants(key))]
-    for key in dict.fromkeys(keys):
-        # The id excludes slots that an interrupted creation has left.
+    # Try generated keys before passphrases, which need a slow key derivation.
+    candidates = [spelling for key in typed_keys for spelling in list_spellings(key)]
+    candidates += typed_keys
+    candidates += [variant for key in typed_keys for variant in list_passphrase_variants(key)]
+
+    for key in dict.fromkeys(candidates):
+        # Including the repository id rules out slots left behind by an interrupted `create_repository`.
         digest = blake3(repository_id.encode() + key.encode()).digest()
         for name in names:
             cache_key = objects.location, name, digest
-            if master_keys := _UNLOCKED_SLOTS.get(cache_key) or _decrypt_slot(slots[name], repository_id, key):
+            master_keys = _UNLOCKED_SLOTS.get(cache_key) or _decrypt_slot(slots[name], repository_id, key)
+            if master_keys:
                 _UNLOCKED_SLOTS[cache_key] = master_keys
                 return Keyring(name, master_keys, key)
     return None
 
 
 def _decrypt_slot(slot: KeySlot, repository_id: str, key: str) -> tuple[MasterKey, ...]:
-    """Return the master keys in a slot; none if the key does not open it."""
+    """Return the master keys in a slot, or an empty tuple if the key does not open it."""
     if slot.passphrase is not is_passphrase(key):
         return ()
     try:
-        data = AESGCM(_derive_slot_key(key, slot)).decrypt(bytes(12), slot.master_keys, repository_id.encode())
+        data = AESGCM(_derive_slot_key(key, slot)).decrypt(_SLOT_NONCE, slot.master_keys, repository_id.encode())
     except InvalidTag:
         return ()
     return msgspec.msgpack.decode(data, type=tuple[MasterKey, ...])
 
 
 def find_typing_error(repository_id: str, slots: Mapping[str, KeySlot], typed_keys: Sequence[str]) -> str:
-    """Describe the single typing error that keeps a key from opening a slot. Return an empty text if there is none.
+    """Describe a single typo that prevents a key from opening a slot, or return an empty string.
 
-    The slots serve as the checksum. So this also works for the keys of older versions, which have none of their own.
+    Each possible correction is tried on the slots. This also works for keys from older versions, because it needs
+    no checksum in the key itself.
     """
     random_key_slots = [slot for slot in slots.values() if not slot.passphrase]
     for number, typed_key in enumerate(typed_keys, 1):
@@ -211,15 +228,15 @@ def find_typing_error(repository_id: str, slots: Mapping[str, KeySlot], typed_ke
 
 
 def decode_master_keys(repository: KitRepository) -> tuple[MasterKey, ...]:
-    """Return the master keys that a recovery kit has for a repository."""
+    """Return the master keys stored in a recovery kit's entry for a repository."""
     return tuple(MasterKey(data[:ID_BYTES], data[ID_BYTES:]) for data in map(parse_master_key, repository.master_keys))
 
 
 def identify_repository(objects: ObjectStore, location: Path | Bucket, kit: RecoveryKit) -> KitRepository | None:
-    """Return the repository of a kit whose snapshots are in a storage, or None. This does not read the format file.
+    """Find out which of a kit's repositories a store contains, without reading the format file. None if no match.
 
     An encrypted repository is recognized at any address, because only its master key decrypts the names of its page
-    tables. A plain one is recognized only at its address in the kit.
+    tables. An unencrypted repository is recognized only at the address recorded in the kit.
     """
     for repository in kit.repositories:
         if repository.encrypted:
@@ -239,7 +256,7 @@ def generate_master_key() -> MasterKey:
 def add_key(
     objects: ObjectStore, repository_id: str, master_keys: tuple[MasterKey, ...], key: str, label: str, now_ms: int
 ) -> str:
-    """Let a key open the repository from now on, and return the name of its slot.
+    """Create a slot through which `key` opens the repository, and return the slot's object name.
 
     Raises:
         InvalidRequest: the key is a passphrase of fewer than 12 characters.
@@ -249,18 +266,17 @@ def add_key(
     empty_slot = KeySlot(
         label=label, created_ms=now_ms, passphrase=is_passphrase(key), salt=os.urandom(16), master_keys=b""
     )
-    # The derived key is used only once, because its salt is random. So the nonce may be constant.
     plaintext = msgspec.msgpack.encode(master_keys)
-    ciphertext = AESGCM(_derive_slot_key(key, empty_slot)).encrypt(bytes(12), plaintext, repository_id.encode())
+    ciphertext = AESGCM(_derive_slot_key(key, empty_slot)).encrypt(_SLOT_NONCE, plaintext, repository_id.encode())
     name = f"{KEYS}/{secrets.token_hex(4)}.json"
     objects.put_if_absent(name, seal_json(msgspec.structs.replace(empty_slot, master_keys=ciphertext)))
     return name
 
 
 def rotate_keys(objects: EncryptedStore, repository_id: str, keys: Mapping[str, str], now_ms: int) -> None:
-    """Encrypt new objects with a new master key, to which only `keys` give access. All other keys are removed.
+    """Add a master key for new objects, and replace all existing user keys with `keys` (by label).
 
-    A person who had access before may still have a copy of the old master keys, and can read older objects with them.
+    Existing objects are not re-encrypted, so anyone who kept a copy of the old master keys can still read them.
     """
     old_slots = read_key_slots(objects.inner)
     master_keys = (*objects.keyring.master_keys, generate_master_key())
@@ -271,19 +287,22 @@ def rotate_keys(objects: EncryptedStore, repository_id: str, keys: Mapping[str, 
 
 
 def remove_key(objects: ObjectStore, slot: str) -> None:
-    """Remove a key and the records of its tests. `slot` is the name of its object."""
+    """Remove a key and its test records. `slot` is the object name of the key's slot."""
     for test_record in list(objects.list_objects(slot.removesuffix(".json"))):
         objects.delete(test_record.name)
     objects.delete(slot)
 
 
 def record_key_test(objects: ObjectStore, slot: str, now_ms: int) -> None:
-    """Record that a key has opened the repository."""
+    """Record when a key last opened the repository, as an empty object named after the time."""
     folder = slot.removesuffix(".json")
     old_records = list(objects.list_objects(folder))
-    objects.put_if_absent(f"{folder}/{now_ms}", b"")
+    new_name = f"{folder}/{now_ms}"
+    objects.put_if_absent(new_name, b"")
     for test_record in old_records:
-        objects.delete(test_record.name)
+        # A retry finds the record of its first attempt.
+        if test_record.name != new_name:
+            objects.delete(test_record.name)
 
 
 class KeySummary(msgspec.Struct, frozen=True):
@@ -311,16 +330,15 @@ def parse_key_id(slot: str) -> str:
 
 def read_last_key_test_ms(objects: ObjectStore, slot: str) -> int:
     """Return when a key was last tested, in Unix milliseconds, or 0."""
-    timestamps = (
-        test_record.name.rpartition("/")[2] for test_record in objects.list_objects(slot.removesuffix(".json"))
-    )
+    test_records = objects.list_objects(slot.removesuffix(".json"))
+    timestamps = (test_record.name.rpartition("/")[2] for test_record in test_records)
     return max((int(timestamp) for timestamp in timestamps if timestamp.isdecimal()), default=0)
 
 
 def read_key_slots(
     objects: ObjectStore, on_damage: Callable[[DamagedObject], None] = lambda _: None
 ) -> dict[str, KeySlot]:
-    """Return all slots by name, without the damaged ones, because the others still open the repository."""
+    """Return the slots by name. Damaged slots are passed to `on_damage` and skipped, because the others still work."""
     slots = {}
     for info in objects.list_objects(KEYS):
         if info.name.endswith(".json"):
@@ -331,7 +349,7 @@ def read_key_slots(
             except DamagedObject as error:
                 on_damage(error)
             except MalformedObject as error:
-                detail = f"{error}. Its key no longer opens the repository. Remove it, and add a new one"
+                detail = f"{error}. This key no longer opens the repository. Remove it, and add a new key"
                 on_damage(DamagedObject(object=info.name, repository=objects.location, detail=detail))
     return slots
 

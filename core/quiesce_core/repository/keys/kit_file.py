@@ -1,6 +1,7 @@
-"""The file of a recovery kit: its contents, and its text. Format: docs/formats/recovery-kit.md.
+"""The contents of a recovery kit, and their TOML encoding. Format: docs/formats/recovery-kit.md.
 
-This module reads no files and opens no repositories. `key_files.py` reads a kit, and `recovery_kit.py` writes one.
+A recovery kit is one secret file with the addresses and keys of a cluster's repositories, and its certificate
+authority. This module does no I/O: key_files.py reads kits, and recovery_kit.py writes them.
 """
 
 from __future__ import annotations
@@ -22,23 +23,23 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import DEFAULT_COMPRESSION, Compression
 
 KIT_SECRECY = (
-    "The recovery kit is as secret as all of your data. With it and access to a repository, anyone can read and forge "
-    "every snapshot. With its certificate authority, anyone can act as an administrator of the cluster. Keep it "
-    "outside of the cluster and its buckets, for example in a password manager and in a safe. Without the kit or "
-    "another key, encrypted snapshots are lost."
+    "The recovery kit is as sensitive as all of your data. Anyone with the kit and access to a repository can read "
+    "and forge every snapshot, and its certificate authority lets them act as a cluster administrator. Keep it "
+    "outside the cluster and its buckets, for example in a password manager and in a safe. Without the kit or "
+    "another key, encrypted snapshots cannot be restored."
 )
 _FORMAT_NAME = "quiesce-recovery-kit"
 _VERSION = 1
 _KIT_MARK = re.compile(rf"^\s*(# Quiesce recovery kit|format\s*=\s*.{_FORMAT_NAME})", re.MULTILINE)
 _GROUP_LENGTH = 4
-# The id and the key. Their Base32 has no padding.
+# An 8-byte id and a 32-byte key. 40 bytes encode to Base32 without padding.
 _MASTER_KEY_BYTES = 8 + 32
-# Base32 has none of these digits.
+# These digits do not occur in Base32, so they must be misread letters.
 _LOOK_ALIKES = str.maketrans("018", "OIB")
 
 
 class KitAuthority(msgspec.Struct, frozen=True, kw_only=True):
-    """The certificate authority: the texts of `ca.crt` and `ca.key`, and the directory from which they were read."""
+    """The certificate authority: the contents of `ca.crt` and `ca.key`, and the directory they were read from."""
 
     directory: str = ""
     certificates: str
@@ -51,8 +52,8 @@ class KitAuthority(msgspec.Struct, frozen=True, kw_only=True):
 class KitRepository(msgspec.Struct, frozen=True, kw_only=True):
     """One repository: its name in the coordinator's configuration, its address, its format file and its keys.
 
-    A plain repository has no keys. `cluster_key` is empty if the writer of the kit did not have it. `master_keys` are
-    results of `format_master_key`, the oldest first.
+    An unencrypted repository has no keys. `cluster_key` is empty if it was not available when the kit was written.
+    `master_keys` are encoded with `format_master_key`, oldest first.
     """
 
     name: str
@@ -67,16 +68,16 @@ class KitRepository(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def protection(self) -> Protection:
-        """Its id, encryption and locks."""
+        """The repository's id, and its encryption and object lock settings."""
         return Protection(self.id, self.encrypted, self.lock_days)
 
     @property
     def format_file(self) -> FormatFile:
-        """The content of its format file."""
+        """The contents of the repository's format file."""
         return FormatFile(self.protection, self.compression)
 
     def has_address(self, location: Path | Bucket) -> bool:
-        """Return whether an address names this repository, whatever the credentials, the region and `bucket-time`."""
+        """Return whether an address refers to this repository, ignoring credentials, region and `bucket-time`."""
         return is_same_location(parse_repository_address(self.address), location)
 
     def __repr__(self) -> str:
@@ -90,17 +91,17 @@ class KitAlarms(msgspec.Struct, frozen=True, kw_only=True):
     heartbeats: dict[str, str] = {}
 
     def describe(self) -> str:
-        """Return which alarms there are, without their URLs."""
+        """List the configured alarms for display, without their URLs."""
         names = ["webhook"] if self.webhook else []
         names += [f"heartbeat of policy {policy}" for policy in self.heartbeats]
-        return ", ".join(names) or "none; --webhook and --heartbeat add them"
+        return ", ".join(names) or "none; add them with --webhook and --heartbeat"
 
     def __repr__(self) -> str:
         return "KitAlarms(…)"
 
 
 class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a restore needs beside the snapshots and the credentials of their bucket."""
+    """Everything that a restore needs, apart from the snapshots and the bucket credentials."""
 
     cluster_name: str = ""
     hosts: tuple[str, ...] = ()
@@ -112,16 +113,16 @@ class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
     alarms: KitAlarms = KitAlarms()
 
     def find_repository(self, repository_id: str) -> KitRepository | None:
-        """Return the repository with an id, or None."""
+        """Return the repository with this id, or None."""
         return next((repository for repository in self.repositories if repository.id == repository_id), None)
 
     def list_protections(self, location: Path | Bucket) -> list[Protection]:
-        """Return the format files that the kit allows at an address; none if it does not know the address."""
+        """Return the protection settings that the kit accepts at an address. Empty if the address is not in the kit."""
         return [repository.protection for repository in self.repositories if repository.has_address(location)]
 
 
 def is_same_location(first: Path | Bucket, second: Path | Bucket) -> bool:
-    """Return whether two addresses name the same objects."""
+    """Return whether two addresses refer to the same objects, ignoring options that only affect access."""
     if isinstance(first, Bucket) and isinstance(second, Bucket):
         access_options: dict[str, Any] = dict.fromkeys(("region", "bucket_time", "profile", "addressing_style"), "")
         return first._replace(**access_options) == second._replace(**access_options)
@@ -129,12 +130,12 @@ def is_same_location(first: Path | Bucket, second: Path | Bucket) -> bool:
 
 
 def is_kit(text: str) -> bool:
-    """Return whether a text is meant as a kit, even if it is damaged."""
+    """Return whether a file's contents look like a recovery kit, even a damaged one."""
     return _KIT_MARK.search(text) is not None
 
 
 def format_kit(kit: RecoveryKit) -> str:
-    """Return the text of a kit."""
+    """Serialize a kit as TOML, starting with a comment that warns the reader to keep it secret."""
     document = msgspec.to_builtins(kit)
     authority = document.pop("authority")
     repositories = document.pop("repositories")
@@ -151,7 +152,7 @@ def format_kit(kit: RecoveryKit) -> str:
         lines += _format_table("[authority]", authority)
     lines += _format_table("[alarms]", {"webhook": kit.alarms.webhook})
     lines += _format_table("[alarms.heartbeats]", kit.alarms.heartbeats)
-    # Without this, a kit that was cut between two tables would look complete.
+    # The empty `[end]` table lets the parser detect a kit that was truncated between two tables.
     return "\n".join([*lines, "", "[end]", ""])
 
 
@@ -166,26 +167,28 @@ def _format_table(header: str, table: dict[str, Any]) -> Iterator[str]:
 
 
 def parse_kit(text: str) -> RecoveryKit:
-    """Return the kit in a text.
+    """Parse a kit from TOML, and validate its version, its completeness and the checksums of its master keys.
 
     Raises:
-        ValueError: the text is damaged or incomplete, or has a newer format. The message contains no secret.
+        ValueError: the kit is damaged or truncated, or has a newer format. The message contains no secrets.
     """
-    # Every worker imports this module, and few read a kit.
+    # Imported lazily, because every worker imports this module but few read a kit.
     import tomllib
 
     document = tomllib.loads(text)
     if document.get("format") != _FORMAT_NAME or document.get("version") != _VERSION:
-        raise ValueError(f"it has version {document.get('version')}; this software knows {_FORMAT_NAME} {_VERSION}")
+        raise ValueError(f"it has version {document.get('version')}, but only {_FORMAT_NAME} {_VERSION} is supported")
     if "end" not in document:
         raise ValueError("its last line, `[end]`, is missing")
     try:
         kit = msgspec.convert(document, RecoveryKit)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
+
     for repository in kit.repositories:
-        if repository.encrypted is not bool(repository.master_keys and repository.recovery_key):
-            raise ValueError(f"the keys of repository {repository.name} do not fit the value of `encrypted`")
+        has_keys = bool(repository.master_keys and repository.recovery_key)
+        if repository.encrypted != has_keys:
+            raise ValueError(f"the keys of repository {repository.name} do not match its `encrypted` setting")
         for number, master_key in enumerate(repository.master_keys, 1):
             try:
                 parse_master_key(master_key)
@@ -195,16 +198,18 @@ def parse_kit(text: str) -> RecoveryKit:
 
 
 def format_master_key(id_and_key: bytes) -> str:
-    """Return the id and the bytes of a master key as groups of Base32. The last group is a checksum."""
-    return join_groups(base64.b32encode(id_and_key + blake3(id_and_key).digest(5)).decode()[:-_GROUP_LENGTH])
+    """Encode a master key's id and bytes as groups of Base32. The last group is a checksum."""
+    characters = base64.b32encode(id_and_key + blake3(id_and_key).digest(5)).decode()
+    # The five digest bytes encode to two groups, of which only the first is kept.
+    return join_groups(characters[:-_GROUP_LENGTH])
 
 
 def parse_master_key(text: str) -> bytes:
-    """Return the id and the bytes of a master key. Raises ValueError if the checksum does not fit."""
+    """Decode the result of `format_master_key`. Raises ValueError if the checksum does not match."""
     characters = normalize_typed_text(text)
     id_and_key = base64.b32decode(characters[:-_GROUP_LENGTH])
     if len(id_and_key) != _MASTER_KEY_BYTES or format_master_key(id_and_key) != join_groups(characters):
-        raise ValueError("the checksum does not fit")
+        raise ValueError("the checksum does not match")
     return id_and_key
 
 
@@ -214,5 +219,5 @@ def join_groups(characters: str) -> str:
 
 
 def normalize_typed_text(text: str) -> str:
-    """Return the Base32 that a person has typed: in upper case, without separators, and with letters for 0, 1 and 8."""
+    """Normalize hand-typed Base32: drop separators, convert to upper case, and read 0, 1 and 8 as O, I and B."""
     return "".join(filter(str.isalnum, text)).upper().translate(_LOOK_ALIKES)

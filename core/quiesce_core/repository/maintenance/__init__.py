@@ -1,4 +1,4 @@
-"""The maintenance of a repository: checks, repairs, copies, garbage collection, and the recovery kit.
+"""Repository maintenance: checks, repairs, copies, garbage collection, and the recovery kit.
 
-Start with damage.py. Each task can run beside backups and restores, and can be repeated after a crash.
+Start with damage.py. Every task can run concurrently with backups and restores, and is safe to retry after a crash.
 """

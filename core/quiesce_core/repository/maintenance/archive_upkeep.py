@@ -1,4 +1,9 @@
-"""Repairs, copies and prunes the archive of a cluster. Each step can be repeated after a crash."""
+"""Repairs, copies and prunes the archives of continuous backup. Every operation is safe to retry after a crash.
+
+An archive is a chain of consecutively numbered change files. The files are arranged in fixed-size groups, which
+are the unit of pruning, and each full group gets a summary. A start marker records the first group that is still
+retained, so that pruned files are not mistaken for lost ones.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +35,12 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.request_pool import run_ahead
 
-# An archive without a new file for this long has no archiver that waits for its first snapshot.
+# If an archive gets no new file for this long, assume that no archiver is still waiting for its first snapshot.
 ABANDONED_ARCHIVE_MS = 7 * DAY_MS
 
 
 def _read_intact_files(archive: Archive, numbers: range, throttle: Throttle | None) -> Iterator[ChangeFile]:
-    """Yield those of these files that exist and are undamaged, in order."""
+    """Yield the change files with these numbers in order, skipping missing and damaged files."""
 
     def read_file(number: int) -> ChangeFile | None:
         with contextlib.suppress(DamagedObject):
@@ -49,7 +54,7 @@ def _read_intact_files(archive: Archive, numbers: range, throttle: Throttle | No
 
 
 def repair_archive(archive: Archive, source: Archive | None, damaged_names: Collection[str]) -> None:
-    """Replace damaged and missing files by those of another repository, if it has them. Build summaries again."""
+    """Replace damaged and missing change files with copies from `source`, and rebuild damaged summaries."""
     if source is not None:
         fill_holes(source, archive, describe_archive(archive, damaged_names).lost_numbers)
     for name in damaged_names:
@@ -60,23 +65,26 @@ def repair_archive(archive: Archive, source: Archive | None, damaged_names: Coll
 
 
 def fill_holes(source: Archive, target: Archive, holes: Iterable[range], throttle: Throttle | None = None) -> int:
-    """Replace lost files by those of another repository, as far as it has them. Return their number."""
+    """Copy the lost files with the numbers in `holes` from `source`, where available. Return the number copied."""
     names = []
     for hole in holes:
-        if any(_has_other_file(source, target, neighbour) for neighbour in (hole.start - 1, hole.stop)):
+        # Never splice in files from a different timeline.
+        if any(_files_differ(source, target, neighbour) for neighbour in (hole.start - 1, hole.stop)):
             continue
         target.prepare_keys()
         for file in _read_intact_files(source, hole, throttle):
             target.replace_file(file)
             names.append(target.format_name(file.header.number))
     if names:
-        markers.update_damaged_objects(target.repository.objects, (), names, clock_ms())
+        markers.update_damaged_objects(
+            target.repository.objects, damaged_names=(), intact_names=names, now_ms=clock_ms()
+        )
         summarize_full_groups(target)
     return len(names)
 
 
-def _has_other_file(source: Archive, target: Archive, number: int) -> bool:
-    """Return whether two archives have different files under one number. They are then of different timelines."""
+def _files_differ(source: Archive, target: Archive, number: int) -> bool:
+    """Return whether two archives store different files under this number, meaning that their timelines differ."""
     try:
         return number >= 0 and source.read_file_header(number).digest != target.read_file_header(number).digest
     except DamagedObject:
@@ -84,9 +92,10 @@ def _has_other_file(source: Archive, target: Archive, number: int) -> bool:
 
 
 def measure_archive_bytes(repository: Repository) -> int:
-    """Return the size of all change files. Only the groups without a summary are listed."""
+    """Return the total size of all change files. Only groups without a summary need a listing."""
     total = 0
-    for archive in (Archive(repository, timeline_id) for timeline_id in list_archived_timelines(repository)):
+    for timeline_id in list_archived_timelines(repository):
+        archive = Archive(repository, timeline_id)
         summaries = read_summary_headers(archive)
         for group in archive.list_groups():
             total += summaries[group].group_bytes if group in summaries else sum(archive.list_files(group).values())
@@ -94,7 +103,7 @@ def measure_archive_bytes(repository: Repository) -> int:
 
 
 class ArchiveCopy(NamedTuple):
-    """The number of copied files, and the position that both archives have reached; None: the source is empty."""
+    """The number of files copied, and the position that both archives now reach (None if the source is empty)."""
 
     files: int
     position: ChangePosition | None
@@ -106,49 +115,57 @@ def copy_archive(
     progress: Callable[[int, int], None] = lambda _done, _total: None,
     throttle: Throttle | None = None,
 ) -> ArchiveCopy:
-    """Copy the files after the last one of the target, in order and under the same numbers.
+    """Bring the target archive up to date by appending the source's newer files, in order and with their numbers.
 
-    After each file, `progress` gets the number of files done, and their total.
+    `progress(done, total)` is called after each file.
 
     Raises:
-        DamagedObject: a file of the source is missing or damaged. The others are copied, so the target has a gap.
-        ArchiveDiverged: the two archives begin alike, and then differ. So the source was set back.
-        RepositoryUnusable: the target has other change files of this cluster, or a repository cannot be used.
+        DamagedObject: a source file is missing or damaged. The others are still copied, so the target has a gap.
+        ArchiveDiverged: the archives share a prefix and then differ, which means that the source was rolled back.
+        RepositoryUnusable: the target contains different change files for this cluster, or a repository failed.
     """
     first_group = source.read_first_group()
     source_end = source.read_end()
-    end = target.read_end()
+    target_end = target.read_end()
     if source_end is None:
         return ArchiveCopy(0, None)
-    if end is None:
+
+    first_number = archive_format.list_group_numbers(first_group).start
+    if target_end is None:
         _begin_empty_archive(target, first_group)
     else:
-        _check_same_chain(source, target, source_end, end)
-    start = max(archive_format.list_group_numbers(first_group).start, end.number + 1 if end else 0)
-    numbers = range(start, source_end.number + 1)
+        _check_same_chain(source, target, source_end, target_end)
+        first_number = max(first_number, target_end.number + 1)
+    numbers = range(first_number, source_end.number + 1)
+    if not numbers:
+        return ArchiveCopy(0, source_end.position)
+
+    target.prepare_keys()
+    # The previous copy may have crashed before it applied the object lock to its last file.
+    if target_end is not None and target.has_file(target_end.number):
+        target.lock_file(target_end.number)
     copied = set[int]()
-    if numbers:
-        target.prepare_keys()
-        # An earlier copy may have died before it locked its last file.
-        if end is not None and target.has_file(end.number):
-            target.lock_file(end.number)
-        for file in _read_intact_files(source, numbers, throttle):
-            if not target.put_file(file):
-                # Another process copies, too. If its file differs, the next copy or check reports that.
-                target.lock_file(file.header.number)
-            copied.add(file.header.number)
-            progress(len(copied), len(numbers))
-        # Also if the last files are lost. Otherwise a restore from the copy would stop short in silence.
-        target.record_end(source_end)
-        if archive_format.get_group(source_end.number) > archive_format.get_group(max(start - 1, 0)):
-            summarize_full_groups(target)
-    for number in (number for number in numbers if number not in copied):
-        raise source.repository.build_damage_error(source.format_name(number), "it is missing, or cannot be read")
+    for file in _read_intact_files(source, numbers, throttle):
+        if not target.put_file(file):
+            # Another process is copying concurrently. If its file differs, the next copy or check reports that.
+            target.lock_file(file.header.number)
+        copied.add(file.header.number)
+        progress(len(copied), len(numbers))
+
+    # Record the end even if the last files are lost. Otherwise a restore from the copy would silently stop short.
+    target.record_end(source_end)
+    previous_last_group = archive_format.get_group(max(first_number - 1, 0))
+    if archive_format.get_group(source_end.number) > previous_last_group:
+        summarize_full_groups(target)
+
+    lost_number = next((number for number in numbers if number not in copied), None)
+    if lost_number is not None:
+        raise source.repository.build_damage_error(source.format_name(lost_number), "it is missing, or cannot be read")
     return ArchiveCopy(len(copied), source_end.position)
 
 
 def _begin_empty_archive(archive: Archive, first_group: int) -> None:
-    """Let an archive without files begin with a group, even if retention has deleted its earlier files."""
+    """Make an empty archive start at `first_group`, replacing any start marker left by earlier pruning."""
     if (old_group := archive.read_first_group()) == first_group:
         return
     prune_archive(archive, old_group, clock_ms())
@@ -160,26 +177,35 @@ def _begin_empty_archive(archive: Archive, first_group: int) -> None:
 
 
 def _check_same_chain(source: Archive, target: Archive, source_end: ArchiveEnd, target_end: ArchiveEnd) -> None:
-    """Check that one of two archives continues the other one. `copy_archive` has the errors."""
-    number = min(source_end.number, target_end.number)
+    """Check that one archive is a continuation of the other. See `copy_archive` for the errors."""
+    last_common = min(source_end.number, target_end.number)
+    # Retention may have deleted that file, so also compare positions: in one chain, the shorter archive cannot
+    # contain later changes.
+    shorter_source_is_ahead = (
+        source_end.number == last_common and source_end.position > target_end.position and bool(target_end.digest)
+    )
+    if not _files_differ(source, target, last_common) and not shorter_source_is_ahead:
+        return
+
     location = target.repository.location
-    # Retention may have deleted that number. But in one chain, fewer files cannot have later changes.
-    has_later_changes = source_end.number == number and source_end.position > target_end.position and target_end.digest
-    if _has_other_file(source, target, number) or has_later_changes:
-        first = archive_format.list_group_numbers(max(source.read_first_group(), target.read_first_group())).start
-        if first < number and not _has_other_file(source, target, first):
-            raise ArchiveDiverged(repository=location)
-        detail = f"its change file {number} is not that of {source.repository.location}. Copy to another repository"
-        raise RepositoryUnusable(repository=location, detail=detail)
+    first_common_group = max(source.read_first_group(), target.read_first_group())
+    first_common = archive_format.list_group_numbers(first_common_group).start
+    if first_common < last_common and not _files_differ(source, target, first_common):
+        raise ArchiveDiverged(repository=location)
+    detail = (
+        f"its change file {last_common} differs from the one in {source.repository.location}. "
+        "Copy to another repository"
+    )
+    raise RepositoryUnusable(repository=location, detail=detail)
 
 
 def find_first_needed_group(archive: Archive, position: ChangePosition) -> int:
-    """Return the first group that has the checkpoint at a position, or later changes. The last group always counts."""
+    """Return the first group that contains the checkpoint at `position` or later changes, at most the last group."""
     groups = archive.list_groups()
 
     def begins_later(index: int) -> bool:
         for group in groups[index:]:
-            # If this file cannot be read, a later group decides.
+            # If the first file of this group is unreadable, fall back to the next group.
             with contextlib.suppress(DamagedObject):
                 header = archive.read_file_header(archive_format.list_group_numbers(group).start)
                 return header.span.after.log_index >= position.log_index
@@ -190,33 +216,35 @@ def find_first_needed_group(archive: Archive, position: ChangePosition) -> int:
 
 
 def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
-    """Delete the groups before `first_group`, the oldest first. Return the number of deleted files.
+    """Delete the groups of change files before `first_group`, oldest first. Return the number of files deleted.
 
-    The groups after a snapshot that is being read stay. This writes the new beginning and then reads the pins. A reader
-    writes its pin and then reads the beginning. So a reader fails before it has done any work, or is not disturbed.
+    Groups that follow a snapshot pinned by a reader are kept. To avoid a race, this function writes the new start
+    marker and then rereads the pins, while a reader writes its pin and then reads the start marker. A reader
+    therefore either fails before it has done any work, or is not disturbed.
 
     Raises:
-        ObjectsNotDeleted: the storage refuses to delete some objects. All other files were deleted.
+        ObjectsNotDeleted: the storage refused to delete some objects. All other files were deleted.
     """
-    first_group = min(first_group, _find_first_pinned_group(archive, now_ms, first_group))
-    groups = [group for group in archive.list_groups() if group < first_group and archive.list_files(group)]
-    groups = sorted(
-        {*groups, *(group for group in archive.list_groups(0, storage.ARCHIVE_ENDS) if group < first_group)}
-    )
+    first_group = min(first_group, _find_first_pinned_group(archive, now_ms, default=first_group))
+    groups = {group for group in archive.list_groups() if group < first_group and archive.list_files(group)}
+    # Also clean up groups of which only the end markers remain.
+    groups |= {group for group in archive.list_groups(0, storage.ARCHIVE_ENDS) if group < first_group}
     if not groups:
         return 0
+
     objects = archive.repository.objects
     starts = markers.open_archive_starts(objects, archive.folder)
     earlier_starts = starts.list_names()
     start_name = _write_start(archive, first_group, now_ms)
     hit_failpoint("archive.prune.announced")
     if _find_first_pinned_group(archive, now_ms, first_group) < first_group:
-        event_log.debug("an archive is not pruned, because a reader has pinned a snapshot", archive=archive.folder)
+        event_log.debug("not pruning an archive, because a reader has pinned a snapshot", archive=archive.folder)
         starts.remove(start_name)
         return 0
+
     deleter = Deleter(objects)
-    deleted = sum(_delete_group(archive, group, deleter) for group in groups)
-    # An attempt that has failed has left a note with the same group.
+    deleted = sum(_delete_group(archive, group, deleter) for group in sorted(groups))
+    # Remove the superseded start markers, including any that a failed attempt left for the same group.
     for name, group_text in earlier_starts:
         if group_text.isdecimal() and int(group_text) <= first_group:
             deleter.delete(name)
@@ -226,7 +254,7 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
 
 def _delete_group(archive: Archive, group: int, deleter: Deleter) -> int:
     """Delete the objects of a group, and return the number of deleted change files."""
-    # A summary without its files would look like a loss.
+    # Delete the summary first, because a summary without its files would be reported as data loss.
     if not deleter.delete(archive_format.format_summary_name(archive.timeline_id, group)):
         return 0
     file_names = list(map(archive.format_name, archive.list_files(group)))
@@ -234,7 +262,7 @@ def _delete_group(archive: Archive, group: int, deleter: Deleter) -> int:
     requests = ((name, 0) for name in (*file_names, *end_names))
     outcomes = list(run_ahead(deleter.delete, requests, archive.repository.location))
     deleted = sum(outcomes[: len(file_names)])
-    event_log.debug("a group of change files is deleted", archive=archive.folder, group=group, files=deleted)
+    event_log.debug("deleted a group of change files", archive=archive.folder, group=group, files=deleted)
     return deleted
 
 
@@ -244,7 +272,7 @@ def _write_start(archive: Archive, group: int, now_ms: int) -> str:
 
 
 def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int:
-    """Return the first group that a reader of a snapshot may need. The pin of a user keeps only the snapshot."""
+    """Return the first group that an active reader may need. User pins are ignored: they keep only the snapshot."""
     positions = []
     for pin in list_active_pins(archive.repository, now_ms):
         if pin.value.until_ms is not None and has_snapshot(archive.repository, pin.subject):
@@ -255,29 +283,34 @@ def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int
 
 
 def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[str], live_id: str, now_ms: int) -> int:
-    """Delete those archives of these clusters that have ended, and in which no snapshot lies any more.
+    """Delete the archives of these clusters that are no longer written to, and have no snapshot to restore from.
 
-    The timeline `live_id` stays, whatever the clock says. Return the number of deleted files.
+    The archive of timeline `live_id` is always kept, regardless of the clock. Return the number of files deleted.
 
     Raises:
-        ObjectsNotDeleted: the storage refuses to delete some objects. All other files were deleted.
+        ObjectsNotDeleted: the storage refused to delete some objects. All other files were deleted.
     """
+    if window.damaged_manifests:
+        # The damaged snapshot may yet be repaired, and we cannot tell which archive it needs.
+        return 0
+
     deleted = 0
     deleter = Deleter(window.repository.objects)
-    # In doubt the files stay, because a damaged snapshot can be repaired.
-    for timeline in () if window.damaged_manifests else window.list_timelines(*cluster_ids):
+    for timeline in window.list_timelines(*cluster_ids):
         if timeline.id == live_id:
             continue
         archive = timeline.archive
         spans = timeline.outline.spans
         with deleter.defer_failure():
             if not spans:
-                # An earlier deletion may have stopped after its announcement.
+                # Finish an earlier deletion that may have been interrupted after writing its start marker.
                 deleted += prune_archive(archive, archive.read_first_group(), now_ms)
-            elif now_ms - spans[-1].until_ms >= ABANDONED_ARCHIVE_MS and not any(
-                spans[0].after <= get_snapshot_position(snapshot) <= spans[-1].until for snapshot in timeline.snapshots
-            ):
-                event_log.debug("an archive is abandoned: it has ended, and has no snapshot", archive=archive.folder)
-                deleted += prune_archive(archive, archive_format.get_group(timeline.outline.numbers[-1]) + 1, now_ms)
+                continue
+            is_idle = now_ms - spans[-1].until_ms >= ABANDONED_ARCHIVE_MS
+            snapshot_positions = map(get_snapshot_position, timeline.snapshots)
+            if is_idle and not any(spans[0].after <= position <= spans[-1].until for position in snapshot_positions):
+                event_log.debug("found an abandoned archive: it has ended and has no snapshot", archive=archive.folder)
+                last_group = archive_format.get_group(timeline.outline.numbers[-1])
+                deleted += prune_archive(archive, last_group + 1, now_ms)
     deleter.raise_failures()
     return deleted

@@ -1,7 +1,7 @@
 """Copies snapshots from one repository to another. Only missing objects are transferred.
 
-Both repositories keep their own keys: an object is decrypted after it was read, and encrypted again for the target. A
-plain target does not get the user table.
+Each repository keeps its own keys, so objects are decrypted when they are read, and re-encrypted for the target.
+The user table is never copied to an unencrypted target.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protectio
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
-# A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
+# Garbage collection in the target may delete an object that the copy has just found there. The copy then retries.
 _ATTEMPTS = 5
 _PAUSE_S = 1.0
-# The errors of `copy_snapshot` after which other snapshots can still be copied.
+# Errors from `copy_snapshot` that affect only one snapshot, so the caller can continue with the others.
 SNAPSHOT_ERRORS = (DamagedObject, reasons.snapshot_exists, reasons.object_not_copied)
 
 
@@ -63,21 +63,21 @@ def open_copy_target(
     expected: Protection = ANY_PROTECTION,
     opener: Callable[..., Repository] = open_repository,
 ) -> Repository:
-    """Open the repository that receives copies.
+    """Open the target repository of a copy, and check that it locks objects for at least as long as the source.
 
-    Encryption needs no check here. An encrypted source needs a key, and with a key `open_repository` refuses a plain
-    target.
+    Encryption does not have to be checked here: an encrypted source requires a key, and once a key is configured,
+    `open_repository` rejects an unencrypted target.
 
     Args:
-        address: its address.
-        lock_days: the locks of the source, which the target needs too; 0 if the operator allows shorter locks.
-        create: create it with these locks if it is missing.
-        remedy: how the operator can allow shorter locks, for the error.
-        expected: what the cluster remembers about it.
-        opener: opens it, with the arguments of `open_repository`.
+        address: a directory path or a bucket URL.
+        lock_days: the object lock period of the source, or 0 if the operator allows a shorter period.
+        create: if the target does not exist, create it with this lock period.
+        remedy: a hint for the error message, on how to allow a shorter period.
+        expected: the protection that the cluster has recorded for the target.
+        opener: `open_repository`, or a function with the same signature.
 
     Raises:
-        CopyLessProtected: the target has shorter locks.
+        CopyLessProtected: the target has a shorter lock period.
         RepositoryUnusable: as in `open_repository`.
     """
     try:
@@ -99,27 +99,28 @@ def copy_snapshot(
     progress: Callable[[int, int], None],
     throttle: Throttle | None = None,
 ) -> bool:
-    """Copy a snapshot with the results of its restore drills. Return False if the target has all of it already.
+    """Copy a snapshot and its drill records. Return False if the target already contained the intact snapshot.
 
-    A damaged manifest in the target is replaced, and so are packs that are known to be damaged, or are archived.
+    This also repairs an existing copy: it replaces a damaged manifest, and packs that are missing, known to be
+    damaged, or in an archive storage class. A retry after a failure transfers only what is still missing.
 
-    `progress` gets the number of objects done, and their total. After a failure, the call can be repeated. It continues
-    with the missing objects. `throttle` applies to the bytes of the packs, on average: each pack is transferred at
-    once. To or from a bucket, up to six packs are transferred at a time.
+    `progress(done, total)` counts objects. `throttle` limits the average bandwidth of packs, but each pack is sent
+    at full speed. If either repository is a bucket, up to six packs are transferred in parallel.
 
     Raises:
-        SnapshotExists: the target has another snapshot with this id.
+        SnapshotExists: the target contains a different snapshot with this id.
         UnknownSnapshot, SnapshotBeingRemoved: the snapshot is no longer in the source.
-        DamagedObject: an object of the source is damaged. The target does not get the snapshot.
-        ObjectNotCopied: a repository refuses to read or write an object. The target does not get the snapshot.
+        DamagedObject: a source object is damaged. The snapshot is not published in the target.
+        ObjectNotCopied: a repository refused to read or write an object. The snapshot is not published.
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
     snapshot_id = manifest.snapshot_id
+    manifest = target.adapt_manifest(manifest)
     manifest_damaged = False
     is_published = False
-    manifest = target.adapt_manifest(manifest)
     try:
-        if _is_same_snapshot(existing := target.read_manifest(snapshot_id), manifest):
+        existing = target.read_manifest(snapshot_id)
+        if _is_same_snapshot(existing, manifest):
             if not check_repository(target, Depth.LISTING, [existing]).missing_names:
                 _copy_drills(source, target, snapshot_id)
                 return False
@@ -129,37 +130,44 @@ def copy_snapshot(
         pass
     except DamagedObject:
         manifest_damaged = True
-    # If a copy was killed, it has left temporary files.
+
+    def copy_objects(lease: WriterLease) -> None:
+        _copy_objects(source, target, manifest, lease, progress, throttle or Throttle(0), is_repair=is_published)
+
+    # A copy that was killed leaves temporary files behind.
     target.objects.remove_stale_temp_files(time.time())
     with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=_log_missing_pin):
         writer_lease = WriterLease(target, snapshot_id, clock_ms)
         try:
-            # A collector may have listed what an interrupted copy has uploaded, and would delete it during this copy.
+            # The uploads of an interrupted copy may be on the garbage list, and could be deleted during this copy.
             unlist_objects(target.objects, set(list_snapshot_objects(manifest)), clock_ms())
-            for attempt in range(_ATTEMPTS):
-                _copy_objects(
-                    source, target, manifest, writer_lease, progress, throttle or Throttle(0), is_repair=is_published
-                )
-                if is_published:
-                    # Its manifest may have the bytes of an earlier version, so it cannot be published again.
-                    writer_lease.release()
-                    break
+            copy_objects(writer_lease)
+            if is_published:
+                # Publishing again could fail, because an older version may have encoded the manifest differently.
+                writer_lease.release()
+            else:
                 if manifest_damaged:
                     target.objects.delete(storage.format_manifest_name(snapshot_id))
-                    manifest_damaged = False
-                try:
-                    target.publish_manifest(manifest)
-                    break
-                except QuiesceError as error:
-                    if not is_error(error, reasons.snapshot_object_gone) or attempt == _ATTEMPTS - 1:
-                        raise
-                    time.sleep(_PAUSE_S)
+                _publish_copy(target, manifest, copy_again=lambda: copy_objects(writer_lease))
         except BaseException:
-            with event_log.warn_on_error("the note of a failed copy stays until it expires", QuiesceError):
+            with event_log.warn_on_error("could not remove the marker of a failed copy", QuiesceError):
                 writer_lease.abandon()
             raise
         _copy_drills(source, target, snapshot_id)
     return True
+
+
+def _publish_copy(target: Repository, manifest: Manifest, copy_again: Callable[[], None]) -> None:
+    """Publish a copied snapshot. If one of its objects is gone from the target, call `copy_again` and retry."""
+    for attempt in range(1, _ATTEMPTS + 1):
+        try:
+            target.publish_manifest(manifest)
+            break
+        except QuiesceError as error:
+            if not is_error(error, reasons.snapshot_object_gone) or attempt == _ATTEMPTS:
+                raise
+        time.sleep(_PAUSE_S)
+        copy_again()
 
 
 def heal_copy(
@@ -169,32 +177,35 @@ def heal_copy(
     progress: Callable[[int, int], None],
     throttle: Throttle,
 ) -> int:
-    """Replace what the window of a copy shows as lost, as far as the source has it. Return how many repairs were made.
+    """Repair a copy repository from `source` where possible. Return the number of files and snapshots repaired.
 
-    `vanished_ids` are the snapshots that the copy has lost completely. `progress` may raise an error to stop.
+    `copy` is the recovery window of the copy, which lists its lost change files and damaged snapshots.
+    `vanished_ids` are the snapshots that have disappeared from it entirely. `progress` may raise an error to cancel.
     """
     count = 0
     for timeline in list(copy.timelines.values()):
-        archives = Archive(source, timeline.id), Archive(copy.repository, timeline.id)
-        count += fill_holes(*archives, timeline.outline.lost_numbers, throttle)
+        source_archive = Archive(source, timeline.id)
+        target_archive = Archive(copy.repository, timeline.id)
+        count += fill_holes(source_archive, target_archive, timeline.outline.lost_numbers, throttle)
+
     for snapshot_id in sorted({*copy.damaged_ids, *copy.damaged_manifests, *vanished_ids}, reverse=True):
-        # The next window of the copy reports what stays damaged.
+        # A snapshot that cannot be repaired is skipped. It is reported again when the window is next computed.
         try:
             count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), progress, throttle)
         except QuiesceError as error:
             if not is_error(error, UnknownSnapshot, reasons.snapshot_being_removed, *SNAPSHOT_ERRORS):
                 raise
-            event_log.warning("a copy of a snapshot is not repaired", snapshot=snapshot_id, error=error.message())
+            event_log.warning("could not repair a snapshot copy", snapshot=snapshot_id, error=error.message())
     return count
 
 
 def _log_missing_pin(error: QuiesceError) -> None:
-    # This is normal for a source that is read-only.
-    event_log.debug("a snapshot is copied without a pin", error=error.message())
+    # Expected for a read-only source, so this is not a warning.
+    event_log.debug("copying a snapshot without a pin", error=error.message())
 
 
 def _is_same_snapshot(first: Manifest, second: Manifest) -> bool:
-    # One of them may have come through a plain repository.
+    # Ignore the user table, which a snapshot loses when it is copied through an unencrypted repository.
     return encode_manifest(replace(first, user_table=None)) == encode_manifest(replace(second, user_table=None))
 
 
@@ -208,18 +219,25 @@ def _copy_objects(
     *,
     is_repair: bool,
 ) -> None:
+    """Copy the packs of a snapshot that the target needs, and then its tables, on a thread pool.
+
+    A pack is needed if it is missing, damaged or in an archive storage class. The number of objects in flight is
+    bounded, because each is held in memory. Finally, the snapshot's objects are removed from the damage markers.
+    The manifest is not written. `is_repair` means that the target already contains it.
+    """
     missing_names = check_repository(target, Depth.LISTING, [manifest]).missing_names
     archived_names = target.list_archived_objects()
     source_link = get_link(source.location)
     target_link = get_link(target.location)
     max_parallel = max(source_link.max_parallel_uploads, target_link.max_parallel_uploads)
-    # A directory gets one object at a time, also if several come from a bucket.
+    # Write to a directory one object at a time, even if several are downloaded from a bucket in parallel.
     upload_slots = threading.Semaphore(target_link.max_parallel_uploads)
-    # A bucket admits only the downloads of ranges, because it does not know the size of a whole object in advance.
+    # The bucket store applies admission control only to range reads, since it does not know object sizes in advance.
     downloads = Channel(min_window_bytes=0)
 
     def copy_object(wanted: _StoredObject) -> None:
-        # A thawed object can be read now, but only for some days. After a repair, no publication locks the objects.
+        # Overwrite an archived object even if it is readable now, because it stays thawed for only a few days.
+        # Replacing also applies the object lock, which a repair needs because it does not publish afterwards.
         must_replace = is_repair or wanted.name in archived_names
         store = target.replace_content_addressed if must_replace else target.put_content_addressed
         with _attribute_refusal(wanted.name):
@@ -229,7 +247,7 @@ def _copy_objects(
                 store(wanted.name, data)
 
     def choose_parallel_count(size: int) -> int:
-        """Return how many objects may be in memory. On a slow link, only one waits for the running uploads."""
+        """Return how many objects may be in memory: as many as the link can upload in parallel, plus one waiting."""
         if not target_link.is_bucket:
             return max_parallel
         return min(target_link.uploads.count_admitted(size, max_parallel) + 1, max_parallel)
@@ -238,12 +256,13 @@ def _copy_objects(
     wanted_packs = [pack for pack in packs if pack.name in missing_names or pack.name in archived_names]
     tables = [_StoredObject(name, table.digest, table.size) for name, table in list_snapshot_tables(manifest).items()]
     event_log.debug(
-        "a snapshot is copied",
+        "copying a snapshot",
         snapshot=manifest.snapshot_id,
         to=target.location,
         packs=len(packs),
         missing_packs=len(wanted_packs),
     )
+
     total = len(packs) + len(tables)
     done = len(packs) - len(wanted_packs)
     pool = RequestPool(copy_object, max_parallel, "copy")
@@ -252,33 +271,39 @@ def _copy_objects(
     def wait_for_copies(max_pending: int) -> None:
         nonlocal done
         while len(pending) > max_pending:
-            for ended in pool.wait_for_any(pending, source.location, target.location):
-                pending.remove(ended)
-                ended.result()
+            for future in pool.wait_for_any(pending, source.location, target.location):
+                pending.remove(future)
+                future.result()
                 done += 1
             writer_lease.renew_if_due()
             progress(done, total)
 
     with contextlib.closing(pool):
-        # The tables come last, because each attempt sends them, to compare them with those in the target.
+        # Tables come last, because every attempt resends them to compare them with the target's copies.
         for wanted in (*wanted_packs, *tables):
-            wait_for_copies(choose_parallel_count(wanted.size) - 1)
+            wait_for_copies(max_pending=choose_parallel_count(wanted.size) - 1)
             if wanted not in tables:
                 throttle.consume(wanted.size)
             pending.add(pool.submit(wanted))
-        wait_for_copies(0)
-    markers.update_damaged_objects(target.objects, (), list_snapshot_objects(manifest), clock_ms())
+        wait_for_copies(max_pending=0)
+    markers.update_damaged_objects(
+        target.objects, damaged_names=(), intact_names=list_snapshot_objects(manifest), now_ms=clock_ms()
+    )
 
 
 @contextlib.contextmanager
 def _attribute_refusal(name: str) -> Iterator[None]:
-    """Turn the refusal of a request into ObjectNotCopied. Other errors concern a whole repository, or have a remedy."""
+    """Convert a generic RepositoryUnusable into ObjectNotCopied for the object `name`.
+
+    More specific errors pass through, because they affect the whole repository or have their own remedy.
+    """
     try:
         yield
     except RepositoryUnusable as error:
         if error.reason != RepositoryUnusable.reason:
             raise
-        repository, detail = error.fields["repository"], error.fields["detail"]
+        repository = error.fields["repository"]
+        detail = error.fields["detail"]
         raise reasons.object_not_copied(object=name, repository=repository, detail=detail) from error
 
 
@@ -287,6 +312,6 @@ def _copy_drills(source: Repository, target: Repository, snapshot_id: str) -> No
     target_names = {info.name for info in target.objects.list_objects(folder)}
     for info in list(source.objects.list_objects(folder)):
         if info.name not in target_names:
-            # The snapshot is whole without this record.
-            with event_log.warn_on_error("the record of a drill is not copied", DamagedObject, FileNotFoundError):
+            # The snapshot can be restored without this record.
+            with event_log.warn_on_error("could not copy a drill record", DamagedObject, FileNotFoundError):
                 target.objects.put_if_absent(info.name, source.objects.get(info.name))

@@ -1,12 +1,13 @@
-"""Notes the damage that checks find, and repairs it.
+"""Finds damaged objects in a repository, records them in damage markers, and repairs them.
 
-Reading all data is expensive, so each check reads a sample: `report_damage`, for the command, continues after the
-previous run, and `scrub_repository`, for the coordinator, follows the clock. Both note which objects are damaged or
-missing. The coordinator reports these objects, new snapshots do not use them, and the next check reads them again.
+Reading all data is expensive, so each check reads only a sample. `report_damage`, which the command line uses,
+continues where its previous run stopped. `scrub_repository`, which the coordinator uses, selects objects by time.
+Both record damaged and missing objects in damage markers. The coordinator reports the marked objects, new
+snapshots avoid them, and the next check reads them again.
 
-A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
-content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
-deleted.
+A repair replaces these objects with identical copies, and deletes nothing. Packs and page tables are named after
+their content digest, so a replacement can safely come from anywhere: from another repository, or from segments in
+other packs.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _MIN_SCRUB_BYTES_PER_S = 4 << 20
 
 
 class CheckCursor(msgspec.Struct, frozen=True):
-    """How far a check has read: the name of its last object. `at_ms`: Unix milliseconds."""
+    """Where a check stopped: `last` is the name of the last object that it read. `at_ms` is in Unix milliseconds."""
 
     last: str
     at_ms: int
@@ -49,31 +50,31 @@ class CheckCursor(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ObjectDamage:
-    """A damaged or missing object, and the snapshots that need it. `name` is its name before the encryption."""
+    """A damaged or missing object, and the snapshots that need it. `name` is the unencrypted object name."""
 
     name: str
     error: DamagedObject
     snapshots: list[str]
-    # The cluster, if the object belongs to its archive.
+    # The id of the archive that the object belongs to, if any.
     archive: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckReport:
-    """The result of a check, and what the repository stores. Sizes are in bytes."""
+    """The result of a check, with storage statistics. Sizes are in bytes."""
 
     snapshots: int
     # Packs, tables, manifests and change files.
     objects: int
     stored_bytes: int
-    # The records of all snapshots, as if each was restored.
+    # The total size of the records if every snapshot were restored.
     raw_bytes: int
-    # The records without repetitions: before compression, and after it. Deltas count as compression.
+    # The deduplicated size of the records, before and after compression. Delta encoding counts as compression.
     unique_bytes: int
     compressed_bytes: int
-    # What no snapshot needs: whole packs, and parts of packs.
+    # Space that no snapshot needs, including the unused parts of packs that are still referenced.
     unused_bytes: int
-    # Only the whole packs. Garbage collection removes them after a grace period.
+    # Only the entirely unreferenced packs. Garbage collection deletes them after a grace period.
     garbage_bytes: int
     change_files: int
     change_bytes: int
@@ -87,52 +88,58 @@ def report_damage(
     now_ms: int,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> CheckReport:
-    """Check the listing, all metadata, and some of the data.
+    """Check that all needed objects exist, verify all metadata and a sample of the data, and mark any damage.
 
-    Args:
-        repository: the repository.
-        read_fraction: how much of the packs and change files is read, from 0 to 1. A check starts after the last object
-            of the previous check, in the order of their names. So twenty checks of 5 % read all data once.
-        now_ms: Unix milliseconds.
-        progress: gets the number of bytes that were read, and the number that will be read.
+    `read_fraction` (0 to 1) is the share of the packs and change files to read. They are read in name order from
+    a cursor stored in the repository, so twenty checks of 5% read all data once. Objects that are already
+    suspected of damage are always read. `progress(done, total)` counts bytes.
     """
-    # Only these notes may be withdrawn. A later one may be about a snapshot that this check does not see.
+    # Only these objects may be unmarked afterwards. A later marker may concern a snapshot that this check never sees.
     known_damaged = markers.read_damaged_objects(repository.objects)
     window = compute_window(repository)
-    change_files = read_bytes = 0
+    change_files = 0
+    read_bytes = 0
 
     def read_sample(needed: Iterator[NeededObject], findings: RepositoryFindings) -> None:
+        """Verify the suspect objects and the next `read_fraction` of `needed`, saving a cursor for the next check."""
         nonlocal change_files, read_bytes
-        # Read the objects that may be damaged, and then those whose turn it is. The tables have just been read.
+        # Skip the tables, because the metadata check has just read them.
         objects = {entry.name: entry for entry in needed if not entry.name.startswith(storage.TABLES)}
         change_files = sum(bool(entry.archive) for entry in objects.values())
         suspect_names = (known_damaged | findings.missing_names) & objects.keys()
         cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
         due = _select_next_objects(objects, cursors, read_fraction)
-        selected = [*(objects[name] for name in sorted(suspect_names - due.keys())), *due.values()]
+        selected = [objects[name] for name in sorted(suspect_names - due.keys())]
+        selected += due.values()
         selected_bytes = sum(entry.size for entry in selected)
+
         requests = ((entry, entry.size) for entry in selected)
         for count, entry in enumerate(run_ahead(findings.read_data, requests, repository.location), 1):
-            progress(read_bytes := read_bytes + entry.size, selected_bytes)
-            # A cursor after each small change file would cost more than reading the file.
-            if entry.name in due and (not entry.archive or (len(selected) - count) % archive_format.GROUP_FILES == 0):
-                # A copy that can only be read can be checked, too. Then each check begins at the same place.
-                with event_log.warn_on_error("a check cannot store its position", RepositoryUnusable, RepositoryFull):
+            read_bytes += entry.size
+            progress(read_bytes, selected_bytes)
+            # Change files are small, so saving the cursor after each one would cost more than reading it.
+            remaining = len(selected) - count
+            is_worth_saving = not entry.archive or remaining % archive_format.GROUP_FILES == 0
+            if entry.name in due and is_worth_saving:
+                # A read-only repository can still be checked, but every check then starts at the same object.
+                with event_log.warn_on_error(
+                    "could not store the position of a check", RepositoryUnusable, RepositoryFull
+                ):
                     cursors.replace("check", CheckCursor(entry.name, now_ms))
 
     depth = Depth.LISTING | Depth.METADATA | Depth.DATA
     findings = check_repository(repository, depth, window.manifests, window.timelines.values(), read_sample=read_sample)
-    with event_log.warn_on_error("a check cannot note the damage", RepositoryUnusable, RepositoryFull):
-        _note_damage(repository, findings, known_damaged, now_ms)
+    with event_log.warn_on_error("could not write a damage marker", RepositoryUnusable, RepositoryFull):
+        _mark_damage(repository, findings, known_damaged, now_ms)
     return _build_report(window, findings, change_files, read_bytes)
 
 
-def _note_damage(repository: Repository, findings: RepositoryFindings, rechecked_names: set[str], now_ms: int) -> bool:
-    """Note the damage in the repository. Return whether the notes changed.
+def _mark_damage(repository: Repository, findings: RepositoryFindings, rechecked_names: set[str], now_ms: int) -> bool:
+    """Update the damage markers from the findings of a check. Return whether they changed.
 
-    `rechecked_names` had a note before. Those that this check has not found damaged lose it.
+    `rechecked_names` were marked before the check. They are unmarked unless it found them damaged again.
     """
-    # An archived object is intact, although a restore must thaw it first.
+    # An object in an archive storage class is intact, although it must be thawed before a restore.
     damaged = {name for name, (error, _) in findings.errors.items() if not isinstance(error, ObjectArchived)}
     if damaged or rechecked_names:
         markers.update_damaged_objects(repository.objects, damaged, rechecked_names - damaged, now_ms)
@@ -142,13 +149,17 @@ def _note_damage(repository: Repository, findings: RepositoryFindings, rechecked
 def _build_report(
     window: RecoveryWindow, findings: RepositoryFindings, change_files: int, read_bytes: int
 ) -> CheckReport:
+    """Compute the storage statistics from a check's findings, and list which snapshots each damaged object affects."""
     snapshots_by_object: dict[str, list[str]] = {}
-    for manifest in window.manifests if findings.errors else ():
-        for name in list_snapshot_objects(manifest).keys() & findings.errors.keys():
-            snapshots_by_object.setdefault(name, []).append(manifest.snapshot_id)
+    if findings.errors:
+        for manifest in window.manifests:
+            for name in list_snapshot_objects(manifest).keys() & findings.errors.keys():
+                snapshots_by_object.setdefault(name, []).append(manifest.snapshot_id)
+
     needed_objects = list_objects_of_snapshots(window.manifests)
     manifest_sizes = [info.size for info in window.repository.objects.list_objects(storage.SNAPSHOTS)]
     pack_sizes = {name: size for name, size in findings.sizes.items() if storage.parse_pack_name(name)}
+    # For each pack, the (raw, stored) lengths of the segments that snapshots still use.
     lengths = {name: segments.values() for name, segments in findings.used_segments.items()}
     used_bytes = {name: compute_pack_size([stored for _, stored in lengths[name]]) for name in lengths}
     change_bytes = sum(timeline.outline.listed_bytes for timeline in window.timelines.values())
@@ -171,17 +182,18 @@ def _build_report(
 def _list_damages(
     window: RecoveryWindow, findings: RepositoryFindings, snapshots_by_object: dict[str, list[str]]
 ) -> Iterator[ObjectDamage]:
-    # Manifests and keys need no notes, because each reader checks them.
+    """Yield the damaged manifests and key slots, followed by the damaged objects in `findings`."""
+    # Manifests and key slots need no damage markers, because every reader verifies them.
     errors = list(window.damaged_manifests.values())
     if window.repository.encrypted:
-        # Imported here, because the library takes time to load.
+        # Imported lazily, because the cryptography library is slow to load.
         from quiesce_core.repository.keys.keys import read_key_slots
 
         read_key_slots(window.repository.encrypted.inner, errors.append)
     yield from (ObjectDamage(error.fields["object"], error, []) for error in errors)
     for name, (error, archive) in sorted(findings.errors.items()):
         if archive and not isinstance(error, ObjectArchived):
-            # The usual remedy does not help, because no other snapshot contains the times of a change file.
+            # The usual hint to restore another snapshot does not apply: none covers the period of a change file.
             yield ObjectDamage(name, reasons.archive_object_damaged(**error.fields), [], archive)
         else:
             yield ObjectDamage(name, error, snapshots_by_object.get(name, []), archive)
@@ -190,33 +202,36 @@ def _list_damages(
 def _select_next_objects(
     objects: dict[str, NeededObject], cursors: MarkerStore[CheckCursor], fraction: float
 ) -> dict[str, NeededObject]:
-    """Return objects with at least a fraction of all bytes, from the position of the latest check on."""
+    """Select at least `fraction` of all bytes, in name order, starting after the newest cursor and wrapping around."""
     _, last_name = max(((marker.value.at_ms, marker.value.last) for marker in cursors.read_all()), default=(0, ""))
     selected = {}
-    min_bytes = fraction * sum(entry.size for entry in objects.values())
+    remaining_bytes = fraction * sum(entry.size for entry in objects.values())
     for name in sorted(objects, key=lambda name: (name <= last_name, name)):
-        if min_bytes <= 0:
+        if remaining_bytes <= 0:
             break
         selected[name] = objects[name]
-        min_bytes -= objects[name].size
+        remaining_bytes -= objects[name].size
     return selected
 
 
 def scrub_repository(
     window: RecoveryWindow, since_ms: int, until_ms: int, period_ms: int, progress: Callable[[int, int], None]
 ) -> bool:
-    """Read the objects whose turn is between two Unix times, and note their damage. Return whether the notes changed.
+    """Verify the objects that are due between two Unix times. Return whether the damage markers changed.
 
-    The name of an object gives it one time in each `period_ms`. So each object is read once in a period, however
-    others come and go. Objects with a damage note are read each time. `progress` may raise an error to stop.
+    A hash of its name assigns each object a fixed offset within `period_ms`, so it is read once per period even as
+    other objects are added and deleted. Objects already marked as damaged are read on every call. Reads are
+    throttled. `progress` may raise an error to cancel the scrub.
     """
     repository = window.repository
     known_damaged = markers.read_damaged_objects(repository.objects)
     due: list[NeededObject] = []
 
     def is_due(name: str) -> bool:
-        turn_ms = zlib.crc32(name.encode()) * period_ms >> 32
-        return (turn_ms - since_ms) % period_ms < until_ms - since_ms or name in known_damaged
+        # Scale the 32-bit hash to the length of the period.
+        offset_ms = (zlib.crc32(name.encode()) * period_ms) >> 32
+        due_after_ms = (offset_ms - since_ms) % period_ms
+        return due_after_ms < until_ms - since_ms or name in known_damaged
 
     def read_sample(needed: Iterator[NeededObject], findings: RepositoryFindings) -> None:
         total_bytes = 0
@@ -224,17 +239,20 @@ def scrub_repository(
             total_bytes += entry.size
             if is_due(entry.name):
                 due.append(entry)
-        # Twice the average rate lets a scrub catch up after a pause.
-        throttle = Throttle(max(2_000 * total_bytes // period_ms, _MIN_SCRUB_BYTES_PER_S))
+        # Allow twice the average rate, so that the scrub can catch up after a pause.
+        bytes_per_s = 2 * total_bytes * 1_000 // period_ms
+        throttle = Throttle(max(bytes_per_s, _MIN_SCRUB_BYTES_PER_S))
         for done, entry in enumerate(due):
             progress(done, len(due))
             throttle.consume(entry.size)
             findings.read_data(entry)
 
+    # Manifests are verified whenever they are loaded, so evicting them from the cache is enough.
     repository.evict_manifests(is_due)
     timelines = list(window.timelines.values())
     findings = check_repository(repository, Depth.DATA, window.manifests, timelines, read_sample=read_sample)
-    return _note_damage(repository, findings, known_damaged & {entry.name for entry in due}, until_ms)
+    rechecked_names = known_damaged & {entry.name for entry in due}
+    return _mark_damage(repository, findings, rechecked_names, until_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,38 +270,43 @@ def repair_repository(
     now_ms: int,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> RepairReport:
-    """Check a repository as `report_damage` does, and replace the damaged objects.
+    """Find damage with `report_damage`, replace the damaged objects, and check again to see what remains.
 
-    `source` is another repository that may have the same snapshots and change files.
+    Replacements come from `source`, another repository that may contain the same snapshots and change files.
+    Packs that are not available there are rebuilt from segments in other packs, if possible.
 
     Raises:
         RepositoryFull, RepositoryUnusable: an object could not be written.
     """
     repaired_manifests = _replace_manifests(repository, source) if source else []
-    # Snapshots share objects, so the same one can be reported twice.
-    damages_by_name = {
-        damage.name: damage for damage in report_damage(repository, read_fraction, now_ms, progress).damages
-    }
-    for cluster_id in {damage.archive for damage in damages_by_name.values()} - {""}:
-        source_archive = Archive(source, cluster_id) if source else None
-        archive_upkeep.repair_archive(Archive(repository, cluster_id), source_archive, damages_by_name)
+    damages = report_damage(repository, read_fraction, now_ms, progress).damages
+    # Snapshots share objects, so an object can be reported twice.
+    damages_by_name = {damage.name: damage for damage in damages}
+
+    damaged_archives = {damage.archive for damage in damages_by_name.values() if damage.archive}
+    for timeline_id in damaged_archives:
+        source_archive = Archive(source, timeline_id) if source else None
+        archive_upkeep.repair_archive(Archive(repository, timeline_id), source_archive, damages_by_name)
+
     lost_packs = []
-    for name in (damage.name for damage in damages_by_name.values() if not damage.archive):
-        if source and (data := _fetch_intact_object(source, name)):
+    for name, damage in damages_by_name.items():
+        if damage.archive:
+            continue
+        data = _fetch_intact_object(source, name) if source else None
+        if data:
             repository.replace_content_addressed(name, data)
         elif pack := storage.parse_pack_name(name):
             lost_packs.append(pack)
     rebuild_packs(repository, lost_packs)
-    # This check also reads the packs again that the first one has found damaged.
+
+    # Even with a fraction of 0, this rereads the objects that the first check marked as damaged.
     remaining_damages = report_damage(repository, 0, now_ms).damages if damages_by_name else []
-    return RepairReport(
-        [*repaired_manifests, *damages_by_name.keys() - {damage.name for damage in remaining_damages}],
-        remaining_damages,
-    )
+    repaired_objects = damages_by_name.keys() - {damage.name for damage in remaining_damages}
+    return RepairReport([*repaired_manifests, *repaired_objects], remaining_damages)
 
 
 def _replace_manifests(repository: Repository, source: Repository) -> list[str]:
-    """Copy the snapshots with damaged manifests again, and return the names of these manifests."""
+    """Copy each snapshot with a damaged manifest from `source`. Return the names of the repaired manifests."""
     damaged_names: list[str] = []
     repository.list_snapshots(lambda error: damaged_names.append(error.fields["object"]))
     repaired_names = []
@@ -292,7 +315,7 @@ def _replace_manifests(repository: Repository, source: Repository) -> list[str]:
             manifest = source.read_manifest(storage.parse_manifest_name(name) or "")
             copy_snapshot(source, repository, manifest, lambda _done, _total: None)
         except (UnknownSnapshot, DamagedObject):
-            continue  # the check reports the manifest
+            continue  # the check that follows reports this manifest
         repaired_names.append(name)
     return repaired_names
 

@@ -1,8 +1,18 @@
-"""Garbage collection: removes objects that no snapshot needs any more, and protects those of active writers.
+"""Garbage collection: deletes the packs and tables that no snapshot references.
 
-Such objects are first listed, and removed only after they have been listed for the whole grace period. A collector may
-die or stand still at any point, and several may run at the same time; see docs/formats/repository.md. `WriterLease`
-announces the writer of a new snapshot, so that collectors spare what it uploads or reuses.
+An unreferenced object is not necessarily garbage, because a running backup or copy (a "writer") publishes its
+manifest last. These mechanisms protect its objects:
+
+* An unreferenced object is first put on the numbered garbage list, and deleted only after a grace period.
+* Writers do not reuse objects that are on the list.
+* Each writer holds a `WriterLease`, which records the list that it has seen. Objects that are listed later are
+  kept until the lease is released or expires.
+* Objects that an active writer may have uploaded are not added to the list.
+* A collector writes a sweep marker before it deletes, and a writer writes a claim marker before it publishes. Each
+  then reads the other kind of marker, so at least one of them notices a conflict.
+
+A collector may crash or be suspended at any point, and several may run concurrently. docs/formats/repository.md
+explains why this is safe.
 """
 
 from __future__ import annotations
@@ -24,7 +34,7 @@ from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import MalformedObject, PackBuilder, seal_json, unseal_json_as
 
-# Longer than the upload of one object, the difference between clocks, and a restore that could not write a pin.
+# Must exceed the upload time of one object, the clock skew, and the duration of a restore that cannot write a pin.
 GRACE_MS = 24 * 3_600_000
 
 
@@ -36,43 +46,42 @@ class CollectionResult:
     removed_bytes: int = 0
     waiting: int = 0
     waiting_bytes: int = 0
-    # Another collection was running, and this one left all work to it.
+    # True if this run did nothing, because a concurrent collection wrote the next garbage list first.
     superseded: bool = False
 
     def to_message(self) -> CollectGarbageResponse:
-        """Return the result with the number of the removed objects in place of their names."""
+        """Convert to a response, which contains the number of removed objects instead of their names."""
         return CollectGarbageResponse(**asdict(self) | {"removed": len(self.removed)})
 
 
 def collect_garbage(
     repository: Repository, now_ms: int, *, grace_ms: int = GRACE_MS, dry_run: bool = False
 ) -> CollectionResult:
-    """List the unreferenced objects, and remove those that have been listed for `grace_ms` milliseconds.
+    """Put unreferenced objects on the garbage list, and delete the objects that have been on it for `grace_ms`.
+
+    Objects that an active writer (a running backup or copy) may need are kept. Stale markers are deleted too.
+    With `dry_run`, nothing is changed, and the result shows what would be deleted.
 
     Raises:
-        DamagedObject: a manifest or a note cannot be read, so the needed objects are unknown. Nothing was removed.
-        ObjectsNotDeleted: the storage refuses to delete some objects. All other objects were removed.
+        DamagedObject: a manifest or marker is unreadable, so the needed objects are unknown. Nothing was removed.
+        ObjectsNotDeleted: the storage refused to delete some objects. All other objects were removed.
     """
     objects = repository.objects
-    infos = {
-        info.name: info
-        for prefix in (storage.PACKS, storage.TABLES)
-        for info in objects.list_objects(prefix)
-        if storage.parse_content_digest(info.name)
-    }
+    infos = _list_packs_and_tables(objects)
     previous_list = read_newest_garbage_list(objects)
     writers = [marker for marker in markers.open_writers(objects).read_all() if marker.value.until_ms > now_ms]
     unreferenced_names = find_unreferenced(infos, _list_referenced_objects(repository))
+
     writer_ids = {writer.subject for writer in writers}
     uploaded_names = _find_running_uploads(objects, infos.values(), unreferenced_names, writer_ids)
-    # Writers avoid listed objects. If those of a running backup were listed, the next one would upload them again.
+    # Do not list the uploads of running backups: writers avoid listed objects, and would upload the data again.
     garbage_names = unreferenced_names - uploaded_names.difference(previous_list.objects)
     new_list = build_next_garbage_list(previous_list, garbage_names, now_ms)
+    # A writer avoids only the objects on the garbage list that it has read, so it may still use any listed later.
     seen_list_numbers = [writer.value.seen for writer in writers]
     due_names = select_removable(new_list.objects, seen_list_numbers, now_ms=now_ms, grace_ms=grace_ms)
-    removed: list[str] = sorted(due_names)
     event_log.debug(
-        "garbage is selected",
+        "garbage selected",
         repository=repository.location,
         stored=len(infos),
         unreferenced=len(unreferenced_names),
@@ -81,41 +90,55 @@ def collect_garbage(
         active_writers=len(seen_list_numbers),
         grace_ms=grace_ms,
     )
-    if not dry_run:
-        if new_list.objects != previous_list.objects and not write_garbage_list(objects, new_list):
+
+    if dry_run:
+        removed = sorted(due_names)
+    else:
+        list_changed = new_list.objects != previous_list.objects
+        if list_changed and not write_garbage_list(objects, new_list):
             return CollectionResult(superseded=True)
         deleter = Deleter(objects)
         removed = _sweep_objects(repository, due_names, now_ms, deleter)
         _remove_stale_markers(repository, now_ms, deleter)
         deleter.raise_failures()
+
     waiting = unreferenced_names - set(removed)
     return CollectionResult(
-        tuple(removed),
-        sum(infos[name].size for name in removed),
-        len(waiting),
-        sum(infos[name].size for name in waiting),
+        removed=tuple(removed),
+        removed_bytes=sum(infos[name].size for name in removed),
+        waiting=len(waiting),
+        waiting_bytes=sum(infos[name].size for name in waiting),
     )
+
+
+def _list_packs_and_tables(objects: ObjectStore) -> dict[str, ObjectInfo]:
+    infos = {}
+    for prefix in (storage.PACKS, storage.TABLES):
+        for info in objects.list_objects(prefix):
+            if storage.parse_content_digest(info.name):
+                infos[info.name] = info
+    return infos
 
 
 def _find_running_uploads(
     objects: ObjectStore, infos: Collection[ObjectInfo], unreferenced_names: set[str], writer_ids: set[str]
 ) -> set[str]:
-    """Return the objects that these writers may have uploaded, or may have taken over from a failed backup."""
+    """Return the objects that these writers may have uploaded, or may be reusing from a failed backup."""
     if (started_ms := find_writer_start_ms(objects, writer_ids)) is None:
         return set()
-    # A writer reuses the packs that were stored after those of the last snapshot before it.
+    # A writer reuses any pack stored since the previous snapshot, so go back to the last referenced pack before it.
     earlier_packs = (info for info in infos if storage.parse_pack_name(info.name) and info.modified_ms < started_ms)
     since_ms = max((info.modified_ms for info in earlier_packs if info.name not in unreferenced_names), default=0)
     return {info.name for info in infos if info.modified_ms >= since_ms}
 
 
 def find_writer_start_ms(objects: ObjectStore, writer_ids: Collection[str]) -> int | None:
-    """Return when the first of these writers began, by the clock of the storage; None if none of them has a note."""
+    """Return when the first of these writers started, by the storage's clock, or None if they have no markers."""
     if not writer_ids:
         return None
     prefixes = tuple(f"{storage.WRITERS}/{writer_id}." for writer_id in writer_ids)
-    notes = (note for note in objects.list_objects(storage.WRITERS) if note.name.startswith(prefixes))
-    return min((note.modified_ms for note in notes), default=None)
+    writer_markers = (info for info in objects.list_objects(storage.WRITERS) if info.name.startswith(prefixes))
+    return min((info.modified_ms for info in writer_markers), default=None)
 
 
 def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
@@ -125,7 +148,11 @@ def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
 
 
 def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, deleter: Deleter) -> list[str]:
-    """Delete those of `due_names` that are still unreferenced, and return the names of the deleted objects."""
+    """Delete the objects in `due_names` that are still unreferenced, and return their names.
+
+    The deletion is announced with a sweep marker before the references are read again. A concurrent writer
+    therefore either sees the marker and does not publish, or its claim is seen here.
+    """
     if not due_names:
         return []
     sweeps = markers.open_sweeps(repository.objects)
@@ -135,13 +162,13 @@ def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, del
         for name in sorted(find_unreferenced(due_names, _list_referenced_objects(repository))):
             if not sweeps.exists(sweep_name):
                 # Another process considered this sweep abandoned. Writers may use these names again.
-                event_log.debug("a sweep ends early, because another process has removed its note", note=sweep_name)
+                event_log.debug("stopping the sweep, because another process removed its marker", marker=sweep_name)
                 return removed
             if deleter.delete(name):
-                event_log.debug("an unused object is deleted", repository=repository.location, object=name)
+                event_log.debug("deleted an unused object", repository=repository.location, object=name)
                 removed.append(name)
     except QuiesceError:
-        with event_log.warn_on_error("the note of a failed sweep stays", QuiesceError):
+        with event_log.warn_on_error("could not remove the marker of a failed sweep", QuiesceError):
             sweeps.remove(sweep_name)
         raise
     deleter.delete(sweep_name)
@@ -150,20 +177,22 @@ def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, del
 
 def _remove_stale_markers(repository: Repository, now_ms: int, deleter: Deleter) -> None:
     for name in _iter_stale_markers(repository.objects, now_ms):
-        event_log.debug("a stale note is removed", repository=repository.location, note=name)
+        event_log.debug("removing a stale marker", repository=repository.location, marker=name)
         deleter.delete(name)
 
 
 def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
-    """Yield the names of old garbage lists, of the notes of dead processes, and of old ones about deleted snapshots."""
+    """Yield the names of superseded garbage lists, expired or abandoned markers, and old tombstones."""
     for replaced_list in list_garbage_lists(objects)[:-1]:
         yield replaced_list.name
+
     writers = markers.open_writers(objects).read_all()
-    # The expired notes of an active writer stay, because the oldest one shows when the writer began.
+    # Keep even the expired markers of an active writer, because the oldest one records when the writer started.
     active_ids = {writer.subject for writer in writers if writer.value.until_ms > now_ms}
     for writer in writers:
         if writer.subject not in active_ids:
             yield writer.name
+
     pins = markers.open_pins(objects)
     for name, _ in pins.list_names():
         try:
@@ -172,6 +201,7 @@ def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
             continue  # an unreadable pin protects its snapshot until a user removes it
         if stored_pin is not None and stored_pin.until_ms is not None and stored_pin.until_ms <= now_ms:
             yield name
+
     yield from _list_markers_until(markers.open_claims(objects), now_ms - ABANDONED_MS)
     yield from _list_markers_until(markers.open_sweeps(objects), now_ms - ABANDONED_MS)
     yield from _list_markers_until(markers.open_delete_intents(objects), now_ms - DELETE_INTENT_TTL_MS)
@@ -179,12 +209,12 @@ def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
 
 
 def _iter_expired_tombstones(objects: ObjectStore, now_ms: int) -> Iterator[str]:
-    """Yield the old notes about deleted snapshots. An hourly policy has 720 newer ones, which are not all read."""
+    """Yield the names of expired tombstones. Stop early, because an hourly policy leaves 720 unexpired ones."""
     for name, tombstone in markers.open_tombstones(objects).iter_oldest_first():
         if tombstone.at_ms <= now_ms - ABANDONED_MS:
             yield name
         elif tombstone.at_ms <= now_ms:
-            # Only a note from the past ends the search. A clock that was ahead must not keep all later notes.
+            # A tombstone from the future does not stop the search, or a fast clock would retain all later ones.
             return
 
 
@@ -195,7 +225,7 @@ def _list_markers_until(
 
 
 _READ_ATTEMPTS = 100
-# This keeps a list below the length that readers accept. The remaining objects are listed later.
+# Keeps the garbage list below the size that readers accept. Later collections list the remaining objects.
 _MAX_LISTED = 100_000
 
 
@@ -207,7 +237,7 @@ class GarbageObject(msgspec.Struct, frozen=True):
 
 
 class GarbageList(msgspec.Struct, frozen=True):
-    """The unreferenced objects. Only the list with the highest number counts. 0: there is no list yet."""
+    """The unreferenced objects. Only the list with the highest number is valid. Number 0 means no list exists yet."""
 
     number: int
     at_ms: int
@@ -215,7 +245,7 @@ class GarbageList(msgspec.Struct, frozen=True):
 
 
 def find_unreferenced(stored_names: Iterable[str], references: Iterable[Iterable[str]]) -> set[str]:
-    """Return the objects in `stored_names` to which nothing in `references` refers."""
+    """Return the names in `stored_names` that appear in none of the `references`."""
     unreferenced_names = set(stored_names)
     for names in references:
         unreferenced_names.difference_update(names)
@@ -225,29 +255,28 @@ def find_unreferenced(stored_names: Iterable[str], references: Iterable[Iterable
 def build_next_garbage_list(
     previous_list: GarbageList, unreferenced_names: Collection[str], now_ms: int
 ) -> GarbageList:
-    """Return the list after `previous_list`. `unreferenced_names` are the objects that are unreferenced now."""
+    """Build the next garbage list. An object that was already listed keeps its original time and list number."""
     number = previous_list.number + 1
+    # Already listed objects come first, so that truncating the list does not restart their grace period.
+    names = sorted(unreferenced_names, key=lambda name: (name not in previous_list.objects, name))
     candidates = {}
-    for name in sorted(
-        unreferenced_names, key=lambda object_name: (object_name not in previous_list.objects, object_name)
-    )[:_MAX_LISTED]:
+    for name in names[:_MAX_LISTED]:
         previous_entry = previous_list.objects.get(name)
-        # A time in the future was written by a clock that was wrong.
-        candidates[name] = (
-            GarbageObject(min(previous_entry.since_ms, now_ms), previous_entry.number)
-            if previous_entry
-            else GarbageObject(now_ms, number)
-        )
+        if previous_entry is None:
+            candidates[name] = GarbageObject(now_ms, number)
+        else:
+            # Clamp a time in the future, which can only come from a wrong clock.
+            candidates[name] = GarbageObject(min(previous_entry.since_ms, now_ms), previous_entry.number)
     return GarbageList(number, now_ms, candidates)
 
 
 def select_removable(
     candidates: Mapping[str, GarbageObject], seen_list_numbers: Iterable[int], *, now_ms: int, grace_ms: int
 ) -> set[str]:
-    """Return the objects that may be removed.
+    """Return the listed objects whose grace period is over, and that no active writer can be reusing.
 
-    Each active writer has read a list before it chose the objects that it reuses. `seen_list_numbers` contains the
-    numbers of these lists. An object that was listed later may have been chosen, so it must stay.
+    Each writer reads the garbage list before it chooses which objects to reuse. `seen_list_numbers` are the lists
+    that the active writers read. An object that was first listed later may have been chosen, so it must be kept.
     """
     oldest_seen = min(seen_list_numbers, default=None)
     return {
@@ -266,7 +295,7 @@ class GarbageListRef:
 
 
 def list_garbage_lists(objects: ObjectStore) -> list[GarbageListRef]:
-    """Return the stored lists, the newest last. Only the newest one counts."""
+    """Return the stored garbage lists, newest last. Only the newest is valid."""
     refs = []
     for info in objects.list_objects(storage.GARBAGE):
         number = info.name.removeprefix(f"{storage.GARBAGE}/").removesuffix(".json")
@@ -276,7 +305,7 @@ def list_garbage_lists(objects: ObjectStore) -> list[GarbageListRef]:
 
 
 def read_newest_garbage_list(objects: ObjectStore) -> GarbageList:
-    """Return the newest list.
+    """Return the current garbage list, or an empty list with number 0 if none is stored.
 
     Raises:
         DamagedObject: the list cannot be read.
@@ -292,7 +321,9 @@ def read_newest_garbage_list(objects: ObjectStore) -> GarbageList:
         except MalformedObject as error:
             raise DamagedObject(object=refs[-1].name, repository=objects.location, detail=error) from error
     raise DamagedObject(
-        object=storage.GARBAGE, repository=objects.location, detail="its lists kept changing while they were read"
+        object=storage.GARBAGE,
+        repository=objects.location,
+        detail="the garbage list kept changing while it was being read",
     )
 
 
@@ -301,12 +332,12 @@ def write_garbage_list(objects: ObjectStore, garbage_list: GarbageList) -> bool:
     return objects.put_if_absent(f"{storage.GARBAGE}/{garbage_list.number:012}.json", seal_json(garbage_list))
 
 
-# A claim or a sweep of this age belongs to a dead process. A coordinator has seen a deletion long before.
+# A claim or sweep this old belongs to a dead process. Tombstones are kept this long for coordinators to see.
 ABANDONED_MS = 30 * 24 * 3_600_000
-# Removing a snapshot takes seconds, so a removal of this age belongs to a dead process. Its note prevents pins.
+# Deleting a snapshot takes seconds, so a delete intent this old belongs to a dead process. It blocks new pins.
 DELETE_INTENT_TTL_MS = 24 * 3_600_000
-# A writer counts as dead if it has not renewed its note for this long. This is longer than the upload of one object,
-# and longer than the difference between clocks.
+# A writer is considered dead if it has not renewed its marker for this long. This must exceed both the upload time
+# of one object and the clock skew.
 WRITER_TTL_MS = 24 * 3_600_000
 
 
@@ -319,55 +350,60 @@ class StoredPack:
 
 
 class WriterLease:
-    """An active writer. It begins before the first look at the packs, and ends after the snapshot is published.
+    """Announces a running backup or copy, so that garbage collection keeps the objects that it uploads or reuses.
 
-    `writer_id` is the id of a backup job, or the id of the snapshot that a copy writes. All leases with the same id
-    count as one writer, which began with the first of them. `clock` returns Unix milliseconds.
+    Acquire the lease before listing any packs, and hold it until the snapshot is published. `writer_id` is the id
+    of the backup job, or of the snapshot being copied. Leases that share an id are treated as one writer, which
+    started with the earliest lease. `clock` returns Unix milliseconds.
     """
 
     def __init__(self, repository: Repository, writer_id: str, clock: Callable[[], int]) -> None:
         self._markers = markers.open_writers(repository.objects)
         self._writer_id = writer_id
         self._clock = clock
-        self._note_names: list[str] = []
+        self._marker_names: list[str] = []
         self._seen_list_number = read_newest_garbage_list(repository.objects).number
         self._renew_at_ms = self._write_marker()
 
     def renew_if_due(self) -> None:
-        """Renew the announcement if it is time. Call this at least every few hours."""
+        """Renew the lease if it is due. Call this at least every few hours."""
         if self._clock() >= self._renew_at_ms:
-            # The earlier notes stay. Otherwise a collector could list the old note only, and then find it removed.
+            # Keep the earlier markers. Otherwise a collector could list only the old marker, and then find it gone.
             self._renew_at_ms = self._write_marker()
 
     def release(self) -> None:
-        """End the announcement. Publishing a snapshot also ends the leases that have its id."""
+        """Release all leases with this writer id. Publishing a snapshot does the same for the snapshot's id."""
         self._markers.remove_all(self._writer_id)
 
     def abandon(self) -> None:
-        """End only this lease, after a failure. Another process with the same id may still be writing."""
-        for name in self._note_names:
+        """Release only this lease, after a failure. Another process with the same id may still be writing."""
+        for name in self._marker_names:
             self._markers.remove(name)
 
     def _write_marker(self) -> int:
-        """Write a note, and return when the next one is due."""
+        """Write a writer marker, and return when the next renewal is due."""
         now_ms = self._clock()
         writer = markers.WriterMarker(
-            self._writer_id, markers.describe_process(), now_ms, now_ms + WRITER_TTL_MS, self._seen_list_number
+            snapshot_id=self._writer_id,
+            by=markers.describe_process(),
+            at_ms=now_ms,
+            until_ms=now_ms + WRITER_TTL_MS,
+            seen=self._seen_list_number,
         )
-        self._note_names.append(self._markers.add(self._writer_id, writer))
+        self._marker_names.append(self._markers.add(self._writer_id, writer))
         return now_ms + WRITER_TTL_MS // 8
 
 
 def unlist_recent_garbage(objects: ObjectStore, since_ms: int, now_ms: int) -> None:
-    """Take the objects off the garbage list that were put on it since `since_ms`, so that a writer can reuse them.
+    """Take the objects listed since `since_ms` off the garbage list, so that a writer can reuse them.
 
-    A writer that continues after an interruption calls this after it has a new lease, because its earlier lease may
-    have expired. The next collection lists the real garbage again.
+    A writer that resumes after an interruption calls this once it holds a new lease, because its previous lease may
+    have expired. The next collection lists the actual garbage again.
 
     Raises:
         DamagedObject: the list cannot be read.
     """
-    # An unchanged list is written too. That stops a collector which has read the notes before the new lease began.
+    # Write the list even if it is unchanged, to stop a collector that read the markers before the new lease existed.
     _unlist_selected(objects, lambda _, entry: entry.since_ms >= since_ms, now_ms, write_unchanged=True)
 
 
@@ -383,7 +419,7 @@ def find_unreusable_objects(repository: Repository) -> frozenset[str]:
 
 
 def unlist_objects(objects: ObjectStore, names: Collection[str], now_ms: int) -> None:
-    """Take objects off the garbage list, so that no collector deletes them while the caller has its `WriterLease`.
+    """Take objects off the garbage list, so that no collector deletes them while the caller holds its `WriterLease`.
 
     Raises:
         DamagedObject: the list cannot be read.
@@ -394,6 +430,7 @@ def unlist_objects(objects: ObjectStore, names: Collection[str], now_ms: int) ->
 def _unlist_selected(
     objects: ObjectStore, is_selected: Callable[[str, GarbageObject], bool], now_ms: int, *, write_unchanged: bool
 ) -> None:
+    """Write a new garbage list without the selected objects, retrying if another process writes a list first."""
     for _ in range(_READ_ATTEMPTS):
         previous_list = read_newest_garbage_list(objects)
         others = {name: entry for name, entry in previous_list.objects.items() if not is_selected(name, entry)}
@@ -401,16 +438,17 @@ def _unlist_selected(
             return
         if write_garbage_list(objects, GarbageList(previous_list.number + 1, now_ms, others)):
             return
-    # This costs only time: a snapshot is never published without its objects.
+    # Giving up only costs time, because a snapshot is never published without its objects.
     event_log.warning(
         "the garbage list kept changing, so some objects may be uploaded again", repository=objects.location
     )
 
 
 def put_pack(repository: Repository, builder: PackBuilder, excluded_names: Collection[str]) -> StoredPack:
-    """Store a pack. If its name is in `excluded_names`, it gets another name. Raises the errors of `put_table`."""
+    """Store a pack, adding a nonce if its name would be in `excluded_names`. Raises the same errors as `put_table`."""
     data, data_digest = builder.finish()
     while storage.format_pack_name(data_digest.hex()) in excluded_names:
         builder.add_nonce(os.urandom(NONCE_BYTES))
         data, data_digest = builder.finish()
-    return StoredPack(data_digest, len(data) if repository.put_pack(data, data_digest) else 0)
+    was_uploaded = repository.put_pack(data, data_digest)
+    return StoredPack(data_digest, uploaded_bytes=len(data) if was_uploaded else 0)

@@ -1,4 +1,4 @@
-"""Asks a bucket whether a snapshot and its change files are locked for as long as their repository promises."""
+"""Verifies that S3 object lock really protects a snapshot and its change files for the repository's lock period."""
 
 from __future__ import annotations
 
@@ -16,44 +16,47 @@ from quiesce_core.snapshot.manifest import Manifest
 
 
 def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[int, int], None]) -> int:
-    """Read the locks of all objects of a snapshot, and return when the first of them ends, in Unix milliseconds.
+    """Verify the object lock on everything that a snapshot needs. Return the earliest expiry in Unix milliseconds.
 
-    The change files up to the next snapshot count as its objects.
-    `progress` gets the number of objects done, and their total.
+    This includes the change files up to the next snapshot. `progress(done, total)` counts objects.
 
     Raises:
-        SnapshotNotLocked: an object is not locked for as long as the repository promises.
+        SnapshotNotLocked: an object's lock expires before the end of the repository's lock period.
         RepositoryUnusable: the repository has no locks, or they cannot be read.
     """
     locking = repository.locking
-    if locking is None or locking.bucket.bucket_time:
-        detail = "it was created without --lock-days" if locking is None else "only the present locks can be read"
+    if locking is None:
+        raise RepositoryUnusable(repository=repository.location, detail="it was created without --lock-days")
+    if locking.bucket.bucket_time:
+        detail = "only current locks can be checked. Remove `bucket-time` from the address"
         raise RepositoryUnusable(repository=repository.location, detail=detail)
+
     names = [
         storage.format_manifest_name(manifest.snapshot_id),
         *list_format_and_key_objects(repository),
         *list_snapshot_objects(manifest),
     ]
-    promises_ms = dict.fromkeys(
-        map(repository.objects.to_stored_name, names), manifest.ended_ms + locking.days * DAY_MS
-    )
-    # A change file is locked when it is written, and that may be before the backup ends.
-    promises_ms |= dict.fromkeys(_list_change_files(repository, manifest), manifest.started_ms + locking.days * DAY_MS)
-    ends_ms: list[int] = []
-    # After an error, this stops the remaining requests.
-    with closing(BucketVersions(locking.bucket, locking.retry_limit).iter_lock_ends(list(promises_ms))) as lock_ends:
+    period_ms = locking.days * DAY_MS
+    required_until_ms = dict.fromkeys(map(repository.objects.to_stored_name, names), manifest.ended_ms + period_ms)
+    # A change file is locked when it is written, which may be before the backup finishes.
+    required_until_ms |= dict.fromkeys(_list_change_files(repository, manifest), manifest.started_ms + period_ms)
+
+    expiries_ms: list[int] = []
+    versions = BucketVersions(locking.bucket, locking.retry_limit)
+    # Closing the iterator cancels the remaining requests after an error.
+    with closing(versions.iter_lock_ends(list(required_until_ms))) as lock_ends:
         for name, until_ms in lock_ends:
-            if until_ms < promises_ms[name]:
+            if until_ms < required_until_ms[name]:
                 raise reasons.snapshot_not_locked(
                     snapshot_id=manifest.snapshot_id,
                     repository=repository.location,
                     object=name,
                     until=format_time(until_ms) if until_ms else "now",
-                    promised=format_time(promises_ms[name]),
+                    promised=format_time(required_until_ms[name]),
                 )
-            ends_ms.append(until_ms)
-            progress(len(ends_ms), len(promises_ms))
-    return min(ends_ms)
+            expiries_ms.append(until_ms)
+            progress(len(expiries_ms), len(required_until_ms))
+    return min(expiries_ms)
 
 
 def _list_change_files(repository: Repository, manifest: Manifest) -> list[str]:
@@ -63,7 +66,7 @@ def _list_change_files(repository: Repository, manifest: Manifest) -> list[str]:
     until = next((part.end for part in timeline.ranges if part.snapshot.snapshot_id == manifest.snapshot_id), None)
     if until is None:
         return []
-    # The writer of the last file may be about to lock it.
     numbers = archive.find_files(get_snapshot_position(manifest), until)
+    # Skip the newest file of the archive, because its writer may not have locked it yet.
     last_number = archive.find_last_number()
     return [archive.format_name(number) for number in numbers if number != last_number]

@@ -1,8 +1,8 @@
-"""Composes a damaged pack again, from its undamaged frames and from equal segments in other packs.
+"""Rebuilds a damaged pack from its intact frames (compressed segments) and from identical segments in other packs.
 
-After a backup, other packs have all pages that were in the pack and have not changed since. They may be stored in
-another form there: in full instead of as a delta, or the reverse. Then the lost frame is compressed again. The result
-is used only if its digest is the name of the pack.
+After the next backup, other packs contain every page of the damaged pack that has not changed since. A page may be
+stored in a different form there, in full instead of as a delta or vice versa, in which case it is recompressed.
+The rebuilt pack is used only if its digest matches the name of the original.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from quiesce_core.snapshot.containers import (
 
 
 class _StoredSegment(NamedTuple):
-    """A segment in a pack, or its signature. `entry` is as in the index of the pack. A delta has a `base`."""
+    """A segment, or a segment's signature, in a pack. `entry` is its pack index entry. `base` is set for a delta."""
 
     digest: bytes
     pack: str
@@ -43,7 +43,7 @@ class _StoredSegment(NamedTuple):
 
 
 def rebuild_packs(repository: Repository, packs: list[str]) -> None:
-    """Replace those of the damaged or missing packs whose segments all exist elsewhere.
+    """Rebuild and replace each of these damaged or missing packs, if all its segments can be recovered.
 
     Raises:
         RepositoryFull, RepositoryUnusable: a pack could not be written.
@@ -54,48 +54,63 @@ def rebuild_packs(repository: Repository, packs: list[str]) -> None:
             try:
                 data = _compose_pack(repository, pack)
             except ValueError:
-                continue  # a forged page table has a signature or a delta for bytes that are no records
+                continue  # a forged page table lists a signature or a delta for bytes that are not records
             if data:
                 repository.replace_content_addressed(storage.format_pack_name(pack), data)
             else:
                 remaining_packs.append(pack)
-        # A repaired pack may have the base that a delta in another one needs.
-        packs = remaining_packs if remaining_packs != packs else []
+        # Repeat as long as there is progress, because a repaired pack may contain the base of another pack's delta.
+        if remaining_packs == packs:
+            break
+        packs = remaining_packs
 
 
 def _compose_pack(repository: Repository, pack: str) -> bytes | None:
+    """Reconstruct the original bytes of the pack with this hex digest, or return None if that is impossible."""
     segments = _list_pack_segments(repository, pack)
     damaged = {segment for segment in segments if _read_content(repository, segment) is None}
-    wanted_digests = {part.digest for segment in damaged for part in (segment, segment.base) if part}
-    sources: dict[bytes, _StoredSegment] = {}
-    for source in _iter_stored_segments(repository) if damaged else ():
-        is_wanted = source.digest in wanted_digests and not source.is_signature
-        if is_wanted and source not in damaged and _read_content(repository, source):
-            sources[source.digest] = source
-            wanted_digests.remove(source.digest)
-            if not wanted_digests:
-                break
+    sources = _find_intact_sources(repository, damaged) if damaged else {}
+
     builder = PackBuilder()
     for segment in segments:
-        candidates = _iter_replacements(repository, segment, sources) if segment in damaged else ()
-        frame = next((candidate for candidate in candidates if len(candidate) == segment.entry.stored_length), None)
-        # A delta that cannot be read may be intact: its base is damaged, or no page table names it any longer.
-        if not (frame := frame or _read_frame(repository, segment)):
+        frame = None
+        if segment in damaged:
+            candidates = _iter_replacements(repository, segment, sources)
+            frame = next((data for data in candidates if len(data) == segment.entry.stored_length), None)
+        if not frame:
+            # Even an unreadable delta may be intact, if its base is damaged or no page table references it any more.
+            frame = _read_frame(repository, segment)
+        if not frame:
             return None
         builder.add(segment.entry.digest, frame, segment.entry.raw_length)
     data, data_digest = builder.finish()
     return data if data_digest.hex() == pack else None
 
 
+def _find_intact_sources(repository: Repository, damaged: set[_StoredSegment]) -> dict[bytes, _StoredSegment]:
+    """Search all snapshots for readable copies of the damaged segments and their bases. Return them by digest."""
+    wanted_digests = {segment.digest for segment in damaged}
+    wanted_digests |= {segment.base.digest for segment in damaged if segment.base}
+    sources: dict[bytes, _StoredSegment] = {}
+    for source in _iter_stored_segments(repository):
+        is_wanted = source.digest in wanted_digests and not source.is_signature
+        if is_wanted and source not in damaged and _read_content(repository, source):
+            sources[source.digest] = source
+            wanted_digests.remove(source.digest)
+            if not wanted_digests:
+                break
+    return sources
+
+
 def _iter_replacements(
     repository: Repository, segment: _StoredSegment, sources: dict[bytes, _StoredSegment]
 ) -> Iterator[bytes]:
-    """Yield the frames that a damaged segment may have had. `sources` has intact segments by digest."""
+    """Yield candidates for the original frame of a damaged segment. `sources` maps digests to intact segments."""
     source = sources.get(segment.digest)
     if source is None or not (raw := _read_content(repository, source)):
         return
     if source.entry.digest == segment.entry.digest:
-        # Another version of the library might compress it differently.
+        # Prefer the stored frame, because another version of the library might compress the data differently.
         yield _read_frame(repository, source)
     if segment.is_signature:
         yield compress_signature(raw, segment.digest)
@@ -106,7 +121,7 @@ def _iter_replacements(
 
 
 def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegment]:
-    """Return the segments of a damaged pack. If its index is lost, the page tables have those that are in use."""
+    """Return the segments of a damaged pack. If its index is lost, return the segments that page tables reference."""
     used = {segment.entry: segment for segment in _iter_stored_segments(repository) if segment.pack == pack}
     try:
         entries = repository.read_pack_index(pack, repository.objects.get_size(storage.format_pack_name(pack)))
@@ -116,7 +131,7 @@ def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegmen
 
 
 def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
-    """Yield the segments, bases and signatures of all undamaged page tables, the newest table first."""
+    """Yield the segments, bases and signatures that the intact page tables reference, newest table first."""
     for manifest in reversed(repository.list_snapshots(lambda _: None)):
         try:
             table = repository.read_table(manifest)
@@ -137,7 +152,7 @@ def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
 
 
 def _read_content(repository: Repository, segment: _StoredSegment) -> bytes | None:
-    """Return the content of a segment or a signature; None if it or its base is damaged."""
+    """Return the decompressed content of a segment or a signature, or None if it or its base is damaged."""
     base = _read_content(repository, segment.base) if segment.base else b""
     if base is None:
         return None

@@ -1,11 +1,11 @@
 """Writes recovery kits, and repairs repositories with them. Format: docs/formats/recovery-kit.md.
 
-A kit has two ways into an encrypted repository. Its recovery key opens a slot in `keys/`, which also has the master
-keys of later rotations. Its own copy of the master keys works without `keys/`, for the snapshots up to the next
-rotation.
+A kit can open an encrypted repository in two ways. Its recovery key opens a slot in `keys/`, which also contains
+the master keys of later rotations. Its own copy of the master keys works even if `keys/` is lost, but only for
+snapshots taken before the next rotation.
 
-Each repository gets a receipt of the kit. It contains no secret, and lets the coordinator tell whether the kit is
-current.
+Writing a kit also stores a receipt in each repository. The receipt contains no secrets, and lets the coordinator
+detect that the kit is outdated.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from quiesce.errors import DamagedObject, FileUnusable, QuiesceError, Repository
 from quiesce.v1.snapshots_pb2 import KitReceipts
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.paths import Bucket, parse_repository_address
-from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring
+from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import (
     CLUSTER_LABEL,
@@ -60,14 +60,15 @@ from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.manifest import Manifest
 
 DEFAULT_KIT_FILE = "recovery-kit.toml"
-# Each cluster that uses a repository has one receipt there. The coordinator reads no more than these.
+# The most receipts that the coordinator reads. A repository contains one for each cluster that uses it.
 MAX_RECEIPTS = 32
+_GCM_TAG_BYTES = 16
 
 
 class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
-    """What a kit contains about one repository, without the secrets.
+    """A record, without secrets, of what a kit contains about one repository.
 
-    `slots` are those that the kit's keys open. `authorities` are the fingerprints of its certificate authorities.
+    `slots` are the key slots that the kit's keys open. `authorities` are its certificate authority fingerprints.
     """
 
     file: Annotated[str, msgspec.Meta(max_length=4_096)]
@@ -79,14 +80,21 @@ class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KitWriteReport(NamedTuple):
-    """Where the replaced kit was kept, if it was; and why a repository has no receipt, by the repository's name."""
+    """The path where the previous kit was preserved, if any, and the errors of failed receipts by repository name."""
 
     previous_file: Path | None
     receipt_errors: dict[str, QuiesceError]
 
 
+class _KitKeys(NamedTuple):
+    """The current master keys of a repository, and user keys that unlock all of them."""
+
+    master_keys: tuple[MasterKey, ...]
+    user_keys_by_label: dict[str, str]
+
+
 def format_write_command(file: str, repositories: Iterable[str] = (), key_files: Iterable[Path] = ()) -> str:
-    """Return the command that writes a kit. Without `file`, it has the usual name."""
+    """Return the shell command that writes a kit. If `file` is empty, the default file name is used."""
     arguments = ["quiesce", "repository", "kit", "write", file or DEFAULT_KIT_FILE]
     arguments += [argument for repository in repositories for argument in ("--repository", repository)]
     arguments += [argument for key_file in key_files for argument in ("--key-file", str(key_file))]
@@ -94,18 +102,22 @@ def format_write_command(file: str, repositories: Iterable[str] = (), key_files:
 
 
 def read_authority(directory: Path) -> KitAuthority:
-    """Return the certificate authority in a directory of `quiesce certs`. Raises FileUnusable."""
+    """Read the certificate authority from a directory created by `quiesce certs`. Raises FileUnusable."""
     certificates, key = export_authority(directory)
     return KitAuthority(directory=str(directory.absolute()), certificates=certificates.decode(), key=key.decode())
 
 
 def write_authority(authority: KitAuthority, directory: Path) -> None:
-    """Write `ca.crt` and `ca.key`. Raises FileUnusable, also if the directory has another authority."""
+    """Write `ca.crt` and `ca.key`. Raises FileUnusable on failure, or if the directory contains another authority."""
     import_authority(directory, authority.certificates.encode(), authority.key.encode())
 
 
-def describe_repository(name: str, address: str, keys: Sequence[str], now_ms: int) -> KitRepository:
-    """Return what a kit needs of a repository. If none of `keys` is its recovery key, it gets a new one.
+def prepare_kit_entry(name: str, address: str, keys: Sequence[str], now_ms: int) -> KitRepository:
+    """Make sure that a repository has a recovery key, and return its entry for a recovery kit.
+
+    `keys` are all the user keys that the caller has. Only the cluster key and the recovery key go into the entry,
+    never personal keys. If the repository is encrypted and none of `keys` is its recovery key, this function writes
+    to the repository to add a new one.
 
     Raises:
         RepositoryUnusable: as in `open_repository`.
@@ -113,72 +125,94 @@ def describe_repository(name: str, address: str, keys: Sequence[str], now_ms: in
     location = parse_repository_address(address)
     if isinstance(location, Bucket) and location.bucket_time:
         raise RepositoryUnusable(repository=location, detail="a recovery kit needs an address without `bucket-time`")
-    repository = open_repository(address, key=KeyFile(tuple(keys), problem="" if keys else "no key was given"))
+    key_file = KeyFile(tuple(keys)) if keys else KeyFile(problem="no key was specified")
+    repository = open_repository(address, key=key_file)
+
+    # Read the format file directly, because `repository.protection` omits the lock period for a directory.
     objects = open_store(location)
-    # In a directory, `repository.protection` omits the locks that the format file names.
     protection, compression = parse_format_file(objects, objects.get(storage.FORMAT))
-    description = KitRepository(name=name, address=str(location), compression=compression, **protection._asdict())
+    entry = KitRepository(name=name, address=str(location), compression=compression, **protection._asdict())
     if repository.encrypted is None:
-        return description
-    slots = read_key_slots(objects)
-    keyrings = [keyring for key in keys if (keyring := open_key_slots(objects, protection.id, slots, [key]))]
-    master_keys = max((keyring.master_keys for keyring in (repository.encrypted.keyring, *keyrings)), key=len)
-    # Of two keys with one label, the newer one is about to replace the other. Personal keys stay out of the kit.
-    keyrings.sort(key=lambda keyring: slots[keyring.slot].created_ms)
-    keys_by_label = {
-        slots[keyring.slot].label: keyring.user_key for keyring in keyrings if keyring.master_keys == master_keys
-    }
-    if RECOVERY_LABEL not in keys_by_label:
-        keys_by_label[RECOVERY_LABEL] = generate_key()
-        add_key(objects, protection.id, master_keys, keys_by_label[RECOVERY_LABEL], RECOVERY_LABEL, now_ms)
+        return entry
+
+    kit_keys = _select_current_keys(objects, protection.id, repository.encrypted.keyring, keys)
+    recovery_key = _ensure_recovery_key(objects, protection.id, kit_keys, now_ms)
     return msgspec.structs.replace(
-        description,
-        cluster_key=keys_by_label.get(CLUSTER_LABEL, ""),
-        recovery_key=keys_by_label[RECOVERY_LABEL],
-        master_keys=tuple(format_master_key(master_key.id + master_key.key) for master_key in master_keys),
+        entry,
+        cluster_key=kit_keys.user_keys_by_label.get(CLUSTER_LABEL, ""),
+        recovery_key=recovery_key,
+        master_keys=tuple(format_master_key(master_key.id + master_key.key) for master_key in kit_keys.master_keys),
     )
 
 
+def _select_current_keys(objects: ObjectStore, repository_id: str, opened: Keyring, keys: Sequence[str]) -> _KitKeys:
+    """Find out which of `keys` unlock the current master keys. `opened` is the keyring that opened the repository."""
+    slots = read_key_slots(objects)
+    keyrings = [keyring for key in keys if (keyring := open_key_slots(objects, repository_id, slots, [key]))]
+    # Each rotation appends a master key, so the longest list is the current one.
+    master_keys = max((keyring.master_keys for keyring in (opened, *keyrings)), key=len)
+
+    current = [keyring for keyring in keyrings if keyring.master_keys == master_keys]
+    # If two keys share a label, the newer key wins, because it is about to replace the older one.
+    current.sort(key=lambda keyring: slots[keyring.slot].created_ms)
+    return _KitKeys(master_keys, {slots[keyring.slot].label: keyring.user_key for keyring in current})
+
+
+def _ensure_recovery_key(objects: ObjectStore, repository_id: str, keys: _KitKeys, now_ms: int) -> str:
+    """Return the recovery key among `keys`. If there is none, generate one and add it to the repository."""
+    if RECOVERY_LABEL in keys.user_keys_by_label:
+        return keys.user_keys_by_label[RECOVERY_LABEL]
+    recovery_key = generate_key()
+    add_key(objects, repository_id, keys.master_keys, recovery_key, RECOVERY_LABEL, now_ms)
+    return recovery_key
+
+
 def update_kit(kit: RecoveryKit, keys: Sequence[str], now_ms: int) -> tuple[RecoveryKit, dict[str, QuiesceError]]:
-    """Read the keys of all repositories of a kit again. `keys` are tried in addition to those of the kit.
+    """Refresh a kit's entries for its encrypted repositories. `keys` are tried in addition to the kit's own keys.
 
     Returns:
-        The new kit, and the errors by the names of the repositories. A repository with an error stays as it was.
+        The updated kit, and any errors by repository name. After an error, the repository keeps its old entry.
     """
     repositories = []
     errors = {}
     key_file = KeyFile((*KeyFile.from_kit(kit).keys, *keys), kit)
     for repository in kit.repositories:
+        entry = repository
         try:
-            # This refuses another repository at the address, and one that has fewer master keys than the kit.
+            # These calls reject a different repository at the address, or one with fewer master keys than the kit.
             opened_repository = open_repository(repository.address, key=key_file)
             if opened_repository.encrypted:
                 opened_repository.encrypted.refuse_if_read_only()
-                repositories.append(describe_repository(repository.name, repository.address, key_file.keys, now_ms))
-                continue
+                entry = prepare_kit_entry(repository.name, repository.address, key_file.keys, now_ms)
         except QuiesceError as error:
             errors[repository.name] = error
-        repositories.append(repository)
+        repositories.append(entry)
     return msgspec.structs.replace(kit, repositories=tuple(repositories)), errors
 
 
 def write_kit(path: Path, kit: RecoveryKit, now_ms: int) -> KitWriteReport:
-    """Write a kit atomically, readable for its owner only. Then leave a receipt in each of its repositories.
+    """Atomically write a kit that only its owner can read, then store a receipt in each of its repositories.
 
-    If the file has a kit with master keys or an authority that the new one lacks, that kit is kept beside it.
+    If overwriting an existing kit would lose a repository, a master key or a certificate authority, the old kit is
+    first saved next to the new one.
 
     Raises:
-        FileUnusable: the file exists and is no kit, or it cannot be written.
+        FileUnusable: the file exists but is not a kit, or it cannot be written.
     """
     path = path.resolve()
     kit = msgspec.structs.replace(kit, written_ms=now_ms)
     previous_file = None
-    if path.exists() and _list_irreplaceable_parts(old_kit := read_kit(path)) - _list_irreplaceable_parts(kit):
-        previous_file = path.with_name(f"{path.stem}.{old_kit.written_ms}{path.suffix}")
-        write_user_file(previous_file, format_kit(old_kit).encode(), secret=True, replace=True)
+    if path.exists():
+        old_kit = read_kit(path)
+        lost_parts = _list_irreplaceable_parts(old_kit) - _list_irreplaceable_parts(kit)
+        if lost_parts:
+            previous_file = path.with_name(f"{path.stem}.{old_kit.written_ms}{path.suffix}")
+            write_user_file(previous_file, format_kit(old_kit).encode(), secret=True, replace=True)
+
     write_user_file(path, format_kit(kit).encode(), secret=True, replace=True)
     if read_kit(path) != kit:
-        raise FileUnusable(file=path, detail="it does not contain what was written")
+        raise FileUnusable(file=path, detail="its contents differ from the kit that was just written")
+
     receipt_errors = {}
     for repository in kit.repositories:
         try:
@@ -190,17 +224,19 @@ def write_kit(path: Path, kit: RecoveryKit, now_ms: int) -> KitWriteReport:
 
 def _list_irreplaceable_parts(kit: RecoveryKit) -> set[str]:
     parts = {part for repository in kit.repositories for part in (repository.id, *repository.master_keys)}
-    return parts | ({kit.authority.key} if kit.authority else set())
+    if kit.authority:
+        parts.add(kit.authority.key)
+    return parts
 
 
 def has_current_master_keys(kit: RecoveryKit, repository_id: str, keyring: Keyring) -> bool:
-    """Return whether a kit opens all snapshots of a repository without `keys/`."""
+    """Return whether a kit could decrypt all snapshots of a repository even if `keys/` were lost."""
     repository = kit.find_repository(repository_id)
     return repository is not None and decode_master_keys(repository) == keyring.master_keys
 
 
 def has_replaced_authority(kit: RecoveryKit, manifest: Manifest) -> bool:
-    """Return whether a snapshot is newer than a kit, and its cluster trusted only other certificate authorities."""
+    """Return whether a snapshot taken after the kit was written shows that the kit's authority is no longer trusted."""
     if kit.authority is None or not manifest.authority_fingerprints or manifest.log_position.time_ms <= kit.written_ms:
         return False
     try:
@@ -228,8 +264,9 @@ def _write_receipt(kit: RecoveryKit, repository: KitRepository, address: str, fi
         slots=slots,
         authorities=_list_authorities(kit.authority.certificates.encode()) if kit.authority else [],
     )
-    # Several clusters may use one repository. The digest makes any name of a cluster a valid name of an object.
-    _open_receipts(opened_repository).replace(compute_digest(kit.cluster_name.encode()).hex()[:16], receipt)
+    # Clusters may share a repository, so each has its own receipt. Hashing turns any cluster name into a valid name.
+    subject = compute_digest(kit.cluster_name.encode()).hex()[:16]
+    _open_receipts(opened_repository).replace(subject, receipt)
 
 
 def _open_receipts(repository: Repository) -> MarkerStore[KitReceipt]:
@@ -244,7 +281,11 @@ def _list_authorities(certificates: bytes) -> list[str]:
 
 
 def check_receipts(repository: Repository, address: str, trusted_certificates: bytes) -> KitReceipts:
-    """Compare the receipts in a repository with its keys, its address and the content of `ca.crt` (empty: no TLS)."""
+    """Report for each kit receipt whether the kit still has the current keys, address and certificate authority.
+
+    A receipt is a record, stored in the repository when a recovery kit is written, of what that kit covers.
+    `trusted_certificates` is the content of `ca.crt`, or empty if the cluster does not use TLS.
+    """
     receipts = _open_receipts(repository)
     statuses = KitReceipts()
     master_key_id = ""
@@ -252,6 +293,7 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
     if repository.encrypted:
         master_key_id = repository.encrypted.keyring.master_keys[-1].id.hex()
         slots = set(read_key_slots(repository.encrypted.inner))
+
     for name, _ in receipts.list_names()[:MAX_RECEIPTS]:
         # A damaged receipt proves nothing, and the next kit replaces it.
         with contextlib.suppress(DamagedObject, UnsupportedAddress):
@@ -267,14 +309,14 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
 
 
 def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: str = "", file: str = "") -> list[str]:
-    """Put the format file and the keys of a repository back if they are lost. Return the names of the new objects.
+    """Recreate a repository's lost format file and key slots from its kit. Return the names of the new objects.
 
     Args:
-        kit: its recovery kit. A repository that is not in the kit stays as it is.
-        address: where its snapshots are now.
-        now_ms: Unix milliseconds.
-        name: if the address is empty, create the repository of the kit with this name there, without snapshots.
-        file: the path of the kit, for its new receipt.
+        kit: the recovery kit. A repository that does not match an entry in the kit is left unchanged.
+        address: the repository's current address, which may differ from the one in the kit.
+        now_ms: the creation time of the new slots, in Unix milliseconds.
+        name: if nothing is stored at the address, create the kit's repository of this name there, without snapshots.
+        file: the path of the kit, to record in the new receipt.
 
     Raises:
         RepositoryUnusable: the keys were rotated after the kit was written, or the objects cannot be written.
@@ -282,16 +324,22 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
     location = parse_repository_address(address)
     objects = open_store(location)
     protection = _read_format_file(objects)
-    repository = kit.find_repository(protection.id) if protection else identify_repository(objects, location, kit)
-    if repository is None and protection is None and name:
-        repository = next((candidate for candidate in kit.repositories if candidate.name == name), None)
-        objects.check_initializable()
-        if repository and repository.lock_days and isinstance(location, Bucket):
-            check_lockable(location)
-    if repository is None or protection not in (None, repository.protection):
+    if protection is not None:
+        repository = kit.find_repository(protection.id)
+        if repository and repository.protection != protection:
+            return []
+    else:
+        repository = identify_repository(objects, location, kit)
+        if repository is None and name:
+            repository = next((candidate for candidate in kit.repositories if candidate.name == name), None)
+            objects.check_initializable()
+            if repository and repository.lock_days and isinstance(location, Bucket):
+                check_lockable(location)
+    if repository is None:
         return []
+
     restored_names = _restore_slots(objects, kit, repository, now_ms) if repository.encrypted else []
-    # The format file comes last, as in `create_repository`.
+    # Write the format file last, so that the repository is not used before its keys are stored.
     if protection is None:
         objects.replace(storage.FORMAT, encode_format_file(repository.format_file))
         restored_names.append(storage.FORMAT)
@@ -313,13 +361,13 @@ def _restore_slots(objects: ObjectStore, kit: RecoveryKit, repository: KitReposi
     if not keyring.read_only:
         return []
     if (newer_object := _find_newer_object(EncryptedStore(objects, keyring))) is not None:
-        # A rotation may have removed these keys because they have leaked.
+        # The kit's keys may have been rotated out because they leaked.
         detail = (
-            f"{newer_object} has a master key that the recovery kit lacks, so the kit's keys are not put back. Use a "
-            "newer kit. Without one, restore an older snapshot by its id, and back up to a new repository"
+            f"{newer_object} uses a master key that is not in the recovery kit, so the kit's keys were not restored. "
+            "Use a newer kit. If you have none, restore an older snapshot by its id, and back up to a new repository"
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
-    # The key of the cluster comes first. After an interruption, backups work, and the doctor asks for a new kit.
+    # Add the cluster key first. If we are interrupted after that, backups work and `doctor` asks for a new kit.
     keys = {CLUSTER_LABEL: repository.cluster_key, RECOVERY_LABEL: repository.recovery_key}
     return [
         add_key(objects, repository.id, keyring.master_keys, key, label, now_ms) for label, key in keys.items() if key
@@ -327,9 +375,9 @@ def _restore_slots(objects: ObjectStore, kit: RecoveryKit, repository: KitReposi
 
 
 def _find_newer_object(objects: EncryptedStore) -> str | None:
-    """Return a slot, a manifest or a receipt that was written after a rotation that the store's keyring lacks."""
-    # A slot is as long as its master keys and the tag of AES-GCM.
-    slot_bytes = len(msgspec.msgpack.encode(objects.keyring.master_keys)) + 16
+    """Return the name of a slot, manifest or receipt that uses a master key missing from the keyring, or None."""
+    # The slots cannot be decrypted, but their length reveals whether they contain more master keys.
+    slot_bytes = len(msgspec.msgpack.encode(objects.keyring.master_keys)) + _GCM_TAG_BYTES
     for name, slot in read_key_slots(objects.inner).items():
         if len(slot.master_keys) > slot_bytes:
             return name
@@ -338,9 +386,9 @@ def _find_newer_object(objects: EncryptedStore) -> str | None:
 
 
 def ensure_cluster_key(kit: RecoveryKit, address: str, now_ms: int) -> str:
-    """Return a key for the daemons of a restored cluster; an empty text for a plain repository.
+    """Return the key for the daemons of a restored cluster, or an empty string if the repository is unencrypted.
 
-    It is the key in the kit. If that key has been removed since, the repository gets a new one.
+    This is normally the kit's cluster key. If that key has since been removed, a new one is added to the repository.
 
     Raises:
         RepositoryUnusable: as in `open_repository`, or `restore_key_objects` must run first.

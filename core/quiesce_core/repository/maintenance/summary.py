@@ -1,6 +1,7 @@
-"""Summaries of snapshots and of a whole repository, as commands show them, and the results of restore drills.
+"""Builds the snapshot and repository summaries that commands display, and stores the results of restore drills.
 
-The result of a drill is stored beside its snapshot. Format: docs/formats/repository.md.
+Each drill result is stored as a drill record in the snapshot's repository. A snapshot is "verified" if its latest
+drill succeeded. Format: docs/formats/repository.md.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class DrillRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def put_drill_record(repository: Repository, record: DrillRecord) -> None:
-    """Store a drill record. It is no error to store it twice, because the answer to the first call may have been lost.
+    """Store a drill record. This is idempotent, so the caller can retry after a lost response.
 
     Raises:
         RepositoryFull, RepositoryUnusable: the record was not stored.
@@ -67,9 +68,7 @@ def put_drill_record(repository: Repository, record: DrillRecord) -> None:
     name = storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id)
     data = seal_json(record)
     if not repository.objects.put_if_absent(name, data) and repository.objects.get(name) != data:
-        raise RepositoryUnusable(
-            repository=repository.location, detail=f"{name} already exists with a different content"
-        )
+        raise RepositoryUnusable(repository=repository.location, detail=f"{name} already exists with different content")
     if record.verified:
         repository.record_key_use(record.ended_ms)
 
@@ -77,27 +76,29 @@ def put_drill_record(repository: Repository, record: DrillRecord) -> None:
 def read_verified_times(
     repository: Repository, snapshot_ids: Iterable[str], on_damage: Callable[[DamagedObject], None] = lambda _: None
 ) -> dict[str, int]:
-    """Return when each snapshot was verified, in Unix milliseconds, without snapshots whose latest drill failed.
+    """Return when each snapshot passed its latest drill, in Unix milliseconds. Unverified snapshots are omitted.
 
-    `on_damage` is called for each record that cannot be read. The record before it is used instead.
+    An unreadable drill record is reported to `on_damage`, and the previous record is used instead.
     """
     names: defaultdict[str, list[str]] = defaultdict(list)
     for info in repository.objects.list_objects(storage.DRILLS):
         snapshot_id = storage.parse_drill_snapshot_id(info.name)
         if snapshot_id is not None:
             names[snapshot_id].append(info.name)
-    latest_records = (
-        (snapshot_id, _read_latest_drill(repository, names[snapshot_id], on_damage)) for snapshot_id in snapshot_ids
-    )
-    return {
-        snapshot_id: record.ended_ms for snapshot_id, record in latest_records if record is not None and record.verified
-    }
+
+    verified_ms_by_id = {}
+    for snapshot_id in snapshot_ids:
+        record = _read_latest_drill(repository, names[snapshot_id], on_damage)
+        if record is not None and record.verified:
+            verified_ms_by_id[snapshot_id] = record.ended_ms
+    return verified_ms_by_id
 
 
 def _read_latest_drill(
     repository: Repository, names: list[str], on_damage: Callable[[DamagedObject], None]
 ) -> DrillRecord | None:
-    # Each name begins with the time of its drill.
+    """Return the newest valid drill record among `names`, or None. Corrupt or misnamed records go to `on_damage`."""
+    # The names sort by the time of the drill.
     for name in sorted(names, reverse=True):
         try:
             record = unseal_json_as(DrillRecord, repository.objects.get(name), FORMAT_VERSION)
@@ -111,9 +112,8 @@ def _read_latest_drill(
             continue
         if name == storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id):
             return record
-        on_damage(
-            repository.build_damage_error(name, f"it is the record of drill {record.drill_id} of {record.snapshot_id}")
-        )
+        detail = f"its name does not match its content, the record of drill {record.drill_id} of {record.snapshot_id}"
+        on_damage(repository.build_damage_error(name, detail))
     return None
 
 
@@ -125,6 +125,7 @@ def _format_timestamp(unix_ms: int) -> str:
 def _build_summary(
     manifest: Manifest, verified_ms: int, pin_reason: str, protection: Protection
 ) -> snapshots_pb2.SnapshotSummary:
+    """Convert a manifest to a summary message. `verified_ms` is 0 if unverified, and `pin_reason` empty if unpinned."""
     position = manifest.log_position
     totals = manifest.totals
     return snapshots_pb2.SnapshotSummary(
@@ -159,7 +160,7 @@ def summarise_snapshots(
     manifests: Sequence[Manifest],
     on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None,
 ) -> list[snapshots_pb2.SnapshotSummary]:
-    """Return the summaries of some snapshots of a repository."""
+    """Return a summary of each of these snapshots, including its drill status and its pins."""
     verified_ms_by_id = read_verified_times(
         repository, [manifest.snapshot_id for manifest in manifests], on_damaged_drill
     )
@@ -183,7 +184,7 @@ def read_snapshot_details(
     *,
     with_window: bool,
 ) -> snapshots_pb2.SnapshotDetails:
-    """Return the answer to a `GetSnapshotRequest` with these fields. Raises the errors of `find_point`."""
+    """Build the response to a `GetSnapshotRequest` with these fields. Raises the same errors as `find_point`."""
     manifest, point = find_point(repository, snapshot_id, source_cluster, at)
     return snapshots_pb2.SnapshotDetails(
         summary=summarise_snapshots(repository, [manifest])[0],
@@ -194,7 +195,7 @@ def read_snapshot_details(
 
 
 def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | None = None) -> ReadableSnapshot:
-    """Return what a user may know about a snapshot. `may_read` selects the names of databases (default: all)."""
+    """Return the summary that a reader may see. `may_read` filters the database names; by default all are listed."""
     return ReadableSnapshot(
         id=manifest.snapshot_id,
         log_position=node_pb2.CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
@@ -208,21 +209,21 @@ def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | N
 def summarise_all_snapshots(
     repository: Repository, on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None
 ) -> list[snapshots_pb2.SnapshotSummary]:
-    """Return the summaries of all snapshots: first those with a damaged manifest, then the others, the oldest first."""
+    """Summarise all snapshots. Snapshots with a damaged manifest come first, followed by the rest, oldest first."""
     window = compute_window(repository)
     summaries = summarise_snapshots(repository, window.manifests, on_damaged_drill)
     for summary in summaries:
         if summary.id in window.damaged_ids:
             summary.damage = "it needs an object that is missing or damaged: see `quiesce repository check --help`"
-    damages = window.damaged_manifests.items()
-    return [
-        *(snapshots_pb2.SnapshotSummary(id=key, damage=error.fields["detail"]) for key, error in damages),
-        *summaries,
+    unreadable = [
+        snapshots_pb2.SnapshotSummary(id=snapshot_id, damage=error.fields["detail"])
+        for snapshot_id, error in window.damaged_manifests.items()
     ]
+    return unreadable + summaries
 
 
 def measure_stored_bytes(repository: Repository) -> int:
-    """Return `stored_bytes` of a `CheckReport`. This lists objects, and reads only the headers of summaries."""
+    """Return the repository's size, as in `CheckReport.stored_bytes`, from listings and archive summary headers."""
     folders = storage.PACKS, storage.TABLES, storage.SNAPSHOTS
     snapshot_bytes = sum(info.size for folder in folders for info in repository.objects.list_objects(folder))
     return snapshot_bytes + measure_archive_bytes(repository)

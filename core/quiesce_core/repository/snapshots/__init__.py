@@ -1,4 +1,4 @@
 """Finds and reads snapshots, and the recovery points between them.
 
-targets.py finds the recovery point that a user names, and `RecoveryPoint` in recovery_point.py reads it.
+targets.py resolves a user's target to a recovery point, and `RecoveryPoint` in recovery_point.py reads its data.
 """

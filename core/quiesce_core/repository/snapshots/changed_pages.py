@@ -1,8 +1,10 @@
-"""Keeps the last change of each record, by page, in bounded memory. `merge_page` lays them over a page of a snapshot.
+"""Collects the latest change to each record, grouped by page, so that it can be merged into a snapshot's pages.
 
-Changes arrive in the order of the log, but readers need the order of record ids. So they are collected by page, and
-moved to a temporary file when the memory is full. A link change needs the previous body of its vertex, which may be in
-the snapshot. So link changes are only collected here, and applied when the vertex is read.
+Archived changes arrive in log order, but readers need them in record id order. They are therefore buffered by
+page, and spilled to a temporary file to bound memory use. Each spill writes one "chunk" per page.
+
+A link change is a difference to the previous body of a vertex, which may be in the snapshot. Link changes are
+therefore only accumulated at first, and applied when the vertex is read.
 """
 
 from __future__ import annotations
@@ -26,24 +28,25 @@ from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import merge_segments
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SEGMENT_BYTES, STORED_HEADER
 
-# The memory for changed records, and what one record needs besides its body.
+# How much memory changed records may use before they are spilled.
 BUFFER_BYTES = 64 << 20
+# The estimated memory use of a buffered record, excluding its body.
 _RECORD_OVERHEAD_BYTES = 160
-# A larger value is stored by itself, so that the changes of one page always fit into memory.
+# Larger values are stored outside their chunk, so that the changes to one page always fit in memory.
 MAX_INLINE_BYTES = 16 << 10
-# The limit for the link changes of a vertex in one chunk. It is lower, because the link changes of all chunks add up.
+# The equivalent limit for a vertex's link changes. It is lower, because link changes accumulate across chunks.
 _MAX_INLINE_LINK_BYTES = 256
-# A smaller temporary file stays in memory.
+# The temporary file stays in memory up to this size.
 _SPOOLED_BYTES = 8 << 20
 
-# The offset and the length of bytes in a SpillFile.
+# The (offset, length) of data in a SpillFile.
 Extent = tuple[int, int]
 
 
 class RelinkedVertex(msgspec.Struct):
     """A vertex whose latest changes are link changes."""
 
-    # The last whole value. None: it is in an earlier chunk, or in the snapshot.
+    # The last full value, or None if it is in an earlier chunk or in the snapshot.
     base: bytes | Extent | None
     # The version after the last change.
     version: int = 0
@@ -51,17 +54,17 @@ class RelinkedVertex(msgspec.Struct):
     changes: list[bytes | Extent] = []
 
 
-# By position: the record as a node stores it, or the place of that. Empty bytes: the record is deleted.
+# Maps a position to the record in the node's storage format, or to its extent. Empty bytes mean a deleted record.
 PageChanges = dict[int, bytes | Extent | RelinkedVertex]
-# Each chunk of a page names the one before it. So the memory for a page does not grow with its changes.
+# Each chunk links to the page's previous chunk, so only one extent per page has to stay in memory.
 _CHUNK = msgspec.msgpack.Decoder(tuple[Extent | None, PageChanges])
 _LINK_CHANGES = msgspec.msgpack.Decoder(list[bytes])
 
 
 class SpillFile:
-    """A temporary file without a name. It is gone when this object is, or the process. Any thread may use it.
+    """An anonymous, thread-safe temporary file that disappears with this object or the process.
 
-    It has records of all databases, so it is encrypted with a key that exists only in memory.
+    It holds records from all databases, so it is encrypted with a key that exists only in memory.
 
     Raises:
         DiskFailed: the directory is full, or cannot be used.
@@ -76,24 +79,30 @@ class SpillFile:
         self._key = algorithms.AES(secrets.token_bytes(32))
 
     def append(self, data: bytes) -> Extent:
-        """Store bytes, and return their place."""
+        """Append data to the file, and return its extent."""
         with self._open_at(None):
-            self._file.write(self._apply_key_stream(self._size, data))
+            offset = self._size
+            self._file.write(self._apply_key_stream(offset, data))
             self._file.flush()
             self._size += len(data)
-            return self._size - len(data), len(data)
+            return offset, len(data)
 
     def read(self, extent: Extent) -> bytes:
-        """Return the bytes that `append` has stored."""
-        with self._open_at(extent[0]):
-            return self._apply_key_stream(extent[0], self._file.read(extent[1]))
+        """Return the data that `append` stored at this extent."""
+        offset, length = extent
+        with self._open_at(offset):
+            return self._apply_key_stream(offset, self._file.read(length))
 
     def _apply_key_stream(self, offset: int, data: bytes) -> bytes:
-        """Encrypt or decrypt an extent. It has no more blocks than bytes, so no two extents share a counter."""
+        """Encrypt or decrypt an extent with AES-CTR, using its byte offset as the initial counter.
+
+        No counter value is reused, because an extent never has more cipher blocks than bytes.
+        """
         return Cipher(self._key, modes.CTR(offset.to_bytes(16))).encryptor().update(data)
 
     @contextlib.contextmanager
     def _open_at(self, offset: int | None) -> Iterator[None]:
+        """Lock the file, and seek to `offset`, or to the end if it is None."""
         try:
             with self._lock:
                 self._file.seek(self._size if offset is None else offset)
@@ -110,11 +119,11 @@ class ChangedPages:
         self._file = file
         self._buffered: dict[int, PageChanges] = {}
         self._last_chunks: dict[int, Extent] = {}
-        # By page: the size of its changes in the file. It includes values that later changes have replaced.
+        # The size of each page's spilled changes, including values that later changes superseded.
         self.spilled_bytes: Counter[int] = Counter()
 
     def add(self, change: ClusterChange) -> int:
-        """Note the records of a change. Return the bytes of memory that they take."""
+        """Buffer the records of a change, and return their estimated memory use in bytes."""
         buffered = self._buffered
         pack_header = STORED_HEADER.pack
         size_bytes = 0
@@ -142,7 +151,8 @@ class ChangedPages:
                 elif isinstance(value, RelinkedVertex):
                     size_bytes += self._spill_vertex(value)
             self.spilled_bytes[page] += size_bytes
-            self._last_chunks[page] = self._file.append(msgspec.msgpack.encode((self._last_chunks.get(page), changes)))
+            previous_chunk = self._last_chunks.get(page)
+            self._last_chunks[page] = self._file.append(msgspec.msgpack.encode((previous_chunk, changes)))
 
     def _spill_vertex(self, vertex: RelinkedVertex) -> int:
         """Move the large parts of a vertex to the file. Return the size of all its parts."""
@@ -159,7 +169,7 @@ class ChangedPages:
         return sorted(self._last_chunks)
 
     def read_page(self, page: int) -> PageChanges:
-        """Return the last change of each record of a page."""
+        """Return the latest change to each record in a page, by walking its chunks from newest to oldest."""
         changes: PageChanges = {}
         extent = self._last_chunks.get(page)
         while extent is not None:
@@ -173,17 +183,18 @@ class ChangedPages:
         return changes
 
     def load_value(self, value: bytes | Extent | RelinkedVertex, snapshot_value: bytes) -> bytes:
-        """Return the stored record for a value of `read_page`. See `needs_snapshot` for when `snapshot_value` is used.
+        """Turn a value from `read_page` into a stored record. `snapshot_value` is used only if `needs_snapshot`.
 
         Raises:
-            ValueError: a link change does not fit its vertex.
+            ValueError: a link change cannot be applied to its vertex.
         """
         if not isinstance(value, RelinkedVertex):
             return self._load_bytes(value)
         base = snapshot_value if value.base is None else self._load_bytes(value.base)
         body = bytearray(base[STORED_HEADER.size :])
         for item in value.changes:
-            for encoded in [item] if isinstance(item, bytes) else _LINK_CHANGES.decode(self._file.read(item)):
+            link_changes = [item] if isinstance(item, bytes) else _LINK_CHANGES.decode(self._file.read(item))
+            for encoded in link_changes:
                 apply_link_change(body, LinkChange.FromString(encoded))
         return STORED_HEADER.pack(value.version, RECORD_KIND_DOCUMENT) + body
 
@@ -191,16 +202,16 @@ class ChangedPages:
         return value if isinstance(value, bytes) else self._file.read(value)
 
     def merge_page(self, page: int, segments: Iterable[bytes], store_segment: Callable[[bytes], None]) -> None:
-        """Pass on the segments of a page after its changes, given those before them.
+        """Apply a page's changes to its `segments` from the snapshot, and pass each new segment to `store_segment`.
 
         Raises:
-            ValueError: a segment is malformed, or a link change does not fit its vertex.
+            ValueError: a segment is malformed, or a link change cannot be applied to its vertex.
         """
         merge_segments(page, segments, self.read_page(page), self.load_value, SEGMENT_BYTES, store_segment)
 
 
 def needs_snapshot(value: bytes | Extent | RelinkedVertex | None) -> bool:
-    """Return whether a record with this value of `read_page` depends on the snapshot. None: it has not changed."""
+    """Return whether a record depends on the snapshot, given its value from `read_page` (None if it is unchanged)."""
     return value is None or (isinstance(value, RelinkedVertex) and value.base is None)
 
 

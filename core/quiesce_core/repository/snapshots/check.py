@@ -1,4 +1,6 @@
-"""The check of a repository. It follows manifests to tables and packs, and never writes.
+"""Checks a repository for damage by following manifests to their tables and packs. The check never writes.
+
+Callers choose how much is read with a `Depth`:
 
 | caller                                  | depth                                    |
 |-----------------------------------------|------------------------------------------|
@@ -7,7 +9,7 @@
 | the coordinator's scheduled check       | DATA; its recovery window has a listing  |
 | `check --snapshot`, a new snapshot file | RECORDS                                  |
 
-maintenance/damage.py notes and repairs what a check has found.
+maintenance/damage.py records and repairs the damage that a check finds.
 """
 
 from __future__ import annotations
@@ -38,50 +40,51 @@ from quiesce_core.snapshot.pages import DATABASE_PAGE, PageTable
 
 
 class Depth(enum.Flag):
-    """How deep a check reads, the cheapest first.
+    """How thoroughly a check reads the repository, from cheapest to most expensive.
 
-    Depths are combined with `|`. None implies LISTING, which costs as much for one snapshot as for all of them.
+    Combine depths with `|`. The other depths do not imply LISTING, which costs as much for one snapshot as for all.
     """
 
-    # Each pack and table exists with the right length, and has no damage note.
+    # Every pack and table exists, has the right size, and is not marked as damaged.
     LISTING = enum.auto()
-    # The tables fit their manifests, and the headers of the change files form a chain.
+    # The tables match their manifests, and the change file headers form a chain.
     METADATA = enum.auto()
-    # The bytes of an object fit its digest.
+    # The content of each object matches its digest.
     DATA = enum.auto()
-    # Each byte of the tables and packs is read, even if unused, and each page is decoded and fits its checksum.
+    # Every byte of the tables and packs is read, even if unused, and every page decodes and matches its checksum.
     RECORDS = enum.auto()
 
 
 class NeededObject(NamedTuple):
-    """An object that a restore may need. `read` reads and checks all its bytes, and raises DamagedObject."""
+    """An object that a restore may need. Calling `read` verifies all its bytes, and may raise DamagedObject."""
 
     name: str
-    # For a change file, the average of its archive.
+    # For a change file, this is the average file size in its archive.
     size: int
     read: Callable[[], object]
-    # The timeline, if the object belongs to its archive.
+    # The timeline id, if the object is part of an archive.
     archive: str = ""
 
 
 class RepositoryFindings:
-    """What a check has found."""
+    """The results of a check. With `raises_damage`, the first damage is raised instead of collected."""
 
     def __init__(self, *, raises_damage: bool) -> None:
         self._raises_damage = raises_damage
-        # By the name of the object: its first error, and its timeline if it belongs to an archive.
+        # By object name: the first error, and the timeline id if the object is part of an archive.
         self.errors: dict[str, tuple[DamagedObject, str]] = {}
-        # LISTING: the lengths of all packs and tables, and the needed ones that are missing or unusable.
+        # LISTING: the sizes of all packs and tables, and which of the needed objects are missing or unusable.
         self.sizes: dict[str, int] = {}
         self.missing_names: set[str] = set()
-        # METADATA: the raw and the stored length of each used segment, by the name of its pack and its offset.
+        # METADATA: the (raw, stored) length of each segment in use, by pack name and offset.
         self.used_segments: defaultdict[str, dict[int, tuple[int, int]]] = defaultdict(dict)
         # RECORDS: the pages and bytes that were read.
-        self.pages = self.page_bytes = 0
+        self.pages = 0
+        self.page_bytes = 0
 
     @contextlib.contextmanager
     def collect_damage(self, name: str, archive: str = "") -> Iterator[None]:
-        """Record a DamagedObject of the block as the damage of this object."""
+        """Catch a DamagedObject raised in the `with` block, and record it for the object `name`."""
         try:
             yield
         except DamagedObject as error:
@@ -91,7 +94,7 @@ class RepositoryFindings:
             self.errors.setdefault(name, (error.with_traceback(None), archive))
 
     def read_data(self, entry: NeededObject) -> NeededObject:
-        """Read all bytes of an object, and return `entry`. Several threads may call this at the same time."""
+        """Verify an object's content, record any damage, and return `entry`. This method is thread-safe."""
         with self.collect_damage(entry.name, entry.archive):
             entry.read()
         return entry
@@ -111,15 +114,16 @@ def check_repository(
     read_sample: Callable[[Iterator[NeededObject], RepositoryFindings], None] = _read_all,
     on_page: Callable[[VerifyProgress], None] = lambda _: None,
 ) -> RepositoryFindings:
-    """Check the objects that some snapshots and archives need.
+    """Check the objects that these snapshots and archives need.
 
     Args:
-        repository: has the objects. It may be read-only.
-        depth: what is read.
-        snapshots: their manifests need not be in the repository yet.
-        timelines: their archives are checked by METADATA and DATA.
-        read_sample: for DATA. It gets all objects, and calls `read_data` for those that are due, at its pace.
-        on_page: for RECORDS. It is called after each segment, and may raise an error to stop the check.
+        repository: may be read-only.
+        depth: which checks to run.
+        snapshots: the manifests to check. They do not have to be published yet.
+        timelines: the timelines whose archives the METADATA and DATA checks cover.
+        read_sample: runs the DATA check. It receives all needed objects, and calls `findings.read_data` for the
+            ones that it selects, at its own pace. The default reads everything.
+        on_page: called after each segment of the RECORDS check. It may raise an error to cancel the check.
 
     Raises:
         DamagedObject: with RECORDS, for the first damaged object. Other depths continue, and return all damage.
@@ -146,7 +150,7 @@ def check_repository(
 
 
 def _read_tables(repository: Repository, manifest: Manifest, findings: RepositoryFindings) -> RecoveryPoint | None:
-    """Read the page table and the user table, and return the open snapshot. None: the page table is damaged."""
+    """Verify the page table and the user table. Return the opened snapshot, or None if the page table is damaged."""
     point = None
     with findings.collect_damage(storage.format_table_name(manifest.table.digest)):
         point = RecoveryPoint(repository, manifest)
@@ -171,24 +175,27 @@ def _read_records(
 
 
 def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest], findings: RepositoryFindings) -> None:
-    """Find the packs that are archived and not thawed."""
+    """Record an error for each needed pack that is in an archive storage class and has not been thawed."""
     needed_names = list_objects_of_snapshots(snapshots)
     for name in repository.objects.list_archived_objects(storage.PACKS).intersection(needed_names):
-        # The listing shows the packs that are missing.
+        # Missing packs are reported by the LISTING check.
         with findings.collect_damage(name), contextlib.suppress(FileNotFoundError):
             repository.objects.get_range(name, 0, 1)
 
 
 def _count_segments(table: PageTable, findings: RepositoryFindings) -> None:
     segments = [findings.used_segments[storage.format_pack_name(pack.hex())] for pack in table.packs]
-    for frame in (frame for row in table.rows for frame in row.stored_frames):
-        segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
+    for row in table.rows:
+        for frame in row.stored_frames:
+            segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
 
 
 def _read_headers(timeline: Timeline, findings: RepositoryFindings) -> None:
-    """Read the header of each change file, and the summaries. Of a row of missing files, name the first."""
+    """Verify all change file headers and group summaries. A run of missing files is reported once, under its first."""
     archive = timeline.archive
-    timeline.outline = outline = describe_archive(archive, (), trust_summaries=False)
+    outline = describe_archive(archive, (), trust_summaries=False)
+    timeline.outline = outline
+
     details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
     for lost in outline.lost_numbers:
         others = f", and so are the next {len(lost) - 1:,} files" if len(lost) > 1 else ""
@@ -197,6 +204,7 @@ def _read_headers(timeline: Timeline, findings: RepositoryFindings) -> None:
     for number, detail in details.items():
         name = archive.format_name(number)
         findings.errors[name] = archive.repository.build_damage_error(name, detail), timeline.id
+
     for group in archive.list_summarized_groups(archive_format.get_group(outline.numbers.start)):
         name = archive_format.format_summary_name(timeline.id, group)
         with findings.collect_damage(name, timeline.id):
@@ -214,17 +222,18 @@ def _list_needed_objects(
     for timeline in timelines:
         archive = timeline.archive
         outline = timeline.outline
-        # A missing file needs no read and no note, but a damaged one must be read to withdraw its note.
-        lost = [(hole[0], hole[-1]) for hole in outline.lost_numbers]
-        runs = subtract_intervals((outline.numbers.start, outline.numbers.stop - 1), lost)
-        damaged = (number for hole in outline.lost_numbers for number, _ in archive.list_range(hole))
-        for number in chain(damaged, *(range(first, last + 1) for first, last in runs)):
+        # Of the lost files, skip the missing ones. Files that exist are read, so that they can be unmarked if intact.
+        holes = [(hole[0], hole[-1]) for hole in outline.lost_numbers]
+        intact_runs = subtract_intervals((outline.numbers.start, outline.numbers.stop - 1), holes)
+        intact_ranges = [range(first, last + 1) for first, last in intact_runs]
+        damaged_numbers = (number for hole in outline.lost_numbers for number, _ in archive.list_range(hole))
+        for number in chain(damaged_numbers, *intact_ranges):
             size = outline.listed_bytes // len(outline.numbers) or 1
             read = partial(_read_change_file, archive, number)
             yield NeededObject(archive.format_name(number), size, read, timeline.id)
 
 
 def _read_change_file(archive: Archive, number: int) -> None:
-    # Retention may just have deleted it.
+    # Retention may have just deleted the file.
     with suppress_errors(reasons.changes_not_archived):
         archive.read_unpruned_file(number)

@@ -1,10 +1,11 @@
-"""Fetches the compressed segments of a snapshot from its packs, with few requests and ahead of the consumer.
+"""Fetches a snapshot's frames (compressed segments) from its packs, with coalesced requests and read-ahead.
 
-After many backups, successive pages lie in many packs. One request for each page would be slow, and whole packs would
-not fit into memory. So the frames are cut into windows. In a window, neighbouring ranges of a pack are one request. The
-requests of two windows run in parallel. So the memory depends on neither the size nor the age of a snapshot.
+After many incremental backups, consecutive pages are scattered over many packs. One request per page would be
+slow, and whole packs would not fit in memory. The wanted frames are therefore split into windows of bounded size.
+Within a window, nearby ranges of the same pack are merged into one request. Only two windows are in flight at a
+time, so memory use does not depend on the size or age of the snapshot.
 
-A delta has two frames: its base, and the difference. `PackFetcher` returns the segment, however it is stored.
+A segment that is stored as a delta needs two frames: the base and the difference. `PackFetcher` combines them.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from quiesce_core.snapshot.containers import MalformedObject, compress, unpack_s
 from quiesce_core.snapshot.manifest import SnapshotContent
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, StoredFrame
 
-# Each window is twice as large as the one before, so that a query that ends early has not fetched much.
+# Windows start small and double in size, so that a query that stops early does not fetch much.
 FIRST_WINDOW_BYTES = 1 << 20
 MAX_WINDOW_BYTES = 16 << 20
-# The memory for a frame in a window, besides its bytes.
+# The estimated memory overhead of each frame in a window.
 _FRAME_BYTES = 1 << 10
-# Unused bytes between two ranges are fetched with them, if that is faster than another request.
+# Fetching up to this many unused bytes between two ranges is faster than sending another request.
 MAX_GAP_BYTES = 128 << 10
-# A request is longer only if it has one segment, or a whole pack.
+# Only a request for a single segment or a whole pack may be larger.
 MAX_REQUEST_BYTES = 4 << 20
 PARALLEL_REQUESTS = 8
 
@@ -45,13 +46,13 @@ class Segment(NamedTuple):
     raw: bytes
 
     def build_full_frame(self) -> bytes:
-        """Return a frame that needs no base. A base must not be passed on: it has records that were deleted since."""
+        """Return a self-contained frame. A delta's base must not be handed out, as it may contain deleted records."""
         return compress(self.raw) if self.row.base else self.stored
 
 
 @dataclass(slots=True)
 class PackRead:
-    """One request: the bytes of a pack from `start` to `end`, and the frames in them by their index in the window."""
+    """A request for bytes `start` to `end` of a pack, and the frames in that range by their index in the window."""
 
     pack: int
     start: int
@@ -60,7 +61,7 @@ class PackRead:
 
 
 def split_into_windows(frames: Iterable[StoredFrame]) -> Iterator[list[StoredFrame]]:
-    """Yield successive frames that may be in memory together."""
+    """Group consecutive frames into windows that are small enough to hold in memory."""
     window: list[StoredFrame] = []
     window_bytes = 0
     limit_bytes = FIRST_WINDOW_BYTES
@@ -78,31 +79,31 @@ def split_into_windows(frames: Iterable[StoredFrame]) -> Iterator[list[StoredFra
 
 
 def plan_reads(window: Iterable[StoredFrame]) -> list[PackRead]:
-    """Return the requests for the frames of a window, in the order in which the consumer needs them."""
+    """Coalesce a window's frames into range requests, sorted in the order in which the consumer needs them."""
     reads: list[PackRead] = []
     for index, frame in sorted(enumerate(window), key=lambda entry: (entry[1].pack, entry[1].offset)):
         end = frame.offset + frame.stored_length
-        if not (
+        extends_last_read = (
             reads
             and reads[-1].pack == frame.pack
             and frame.offset - reads[-1].end <= MAX_GAP_BYTES
             and end - reads[-1].start <= MAX_REQUEST_BYTES
-        ):
+        )
+        if not extends_last_read:
             reads.append(PackRead(frame.pack, frame.offset, end, {}))
         reads[-1].end = max(reads[-1].end, end)
         reads[-1].frames[index] = frame
     return sorted(reads, key=lambda read: min(read.frames))
 
 
-# The bytes of the frames of a request, by their index in the window.
+# The frames that one request fetched, by their index in the window.
 _Frames = dict[int, bytes]
 
 
 class PackFetcher:
-    """Fetches segments from the packs of one snapshot. Several threads may use it at the same time.
+    """Fetches segments from the packs of one snapshot. Instances are thread-safe.
 
-    `bytes_read` counts the bytes that it has fetched. All methods raise RepositoryUnusable if the storage fails, or
-    does not answer.
+    `bytes_read` is the total fetched so far. All methods raise RepositoryUnusable if the storage fails or hangs.
     """
 
     def __init__(self, repository: Repository, manifest: SnapshotContent, table: PageTable) -> None:
@@ -113,7 +114,7 @@ class PackFetcher:
         self.bytes_read = 0
 
     def fetch_segments(self, rows: Iterable[SegmentRow]) -> Generator[Segment]:
-        """Yield the segments of rows, in the given order. Damage in other parts of a pack does not matter.
+        """Yield the segments for these page table rows, in order. Damage elsewhere in a pack is ignored.
 
         Raises:
             DamagedObject: a pack is missing, or a frame is damaged.
@@ -124,23 +125,23 @@ class PackFetcher:
                 yield self._unpack_segment(row, next(frames), frames)
 
     def fetch_whole_packs(self) -> Generator[Segment]:
-        """Yield all segments, pack by pack. Each pack is compared with its digest.
+        """Yield all segments, pack by pack, verifying the digest of each whole pack.
 
         Raises:
             DamagedObject: a pack is missing, or any byte of it was changed.
         """
         rows = sorted(self._table.rows, key=lambda row: (row.frames[0].pack, row.frames[0].offset))
         windows = self._plan_whole_packs(row.frames[0] for row in rows)
-        # Deltas are fetched a second time, together with their bases. Otherwise they would all have to stay in memory.
+        # Each delta is fetched again when its base arrives. Otherwise all deltas would have to be kept in memory.
         with (
-            closing(self._run_ahead(windows, self._fetch_pack, None)) as full_frames,
+            closing(self._run_ahead(windows, self._fetch_pack, fetch_after_damage=None)) as full_frames,
             closing(self.fetch_frames(row for row in rows if row.base)) as deltas,
         ):
             for row, full_frame in zip(rows, full_frames, strict=True):
                 yield self._unpack_segment(row, full_frame, deltas)
 
     def fetch_frames(self, frames: Iterable[StoredFrame]) -> Generator[bytes]:
-        """Yield the bytes of frames for `unpack_frame`, in the given order.
+        """Yield the stored bytes of these frames in order, to be passed to `unpack_frame`.
 
         Raises:
             DamagedObject: the pack of the next frame is missing, or cannot be decrypted.
@@ -155,19 +156,19 @@ class PackFetcher:
             raise self.build_frame_error(frame, error) from error
 
     def build_frame_error(self, frame: StoredFrame, detail: object) -> DamagedObject:
-        """Return the error for a damaged frame. It names the pack."""
+        """Return a DamagedObject error that identifies a frame by its pack and offset."""
         return self._repository.build_damage_error(self._get_pack_name(frame.pack), f"at byte {frame.offset}: {detail}")
 
     def _unpack_segment(self, row: SegmentRow, full_frame: bytes, deltas: Iterator[bytes]) -> Segment:
         if row.base is None:
             return Segment(row, full_frame, self.unpack_frame(row, full_frame))
-        # The base is checked by itself, so that an error names the right pack.
+        # Verify the base separately, so that an error blames the right pack.
         base = self.unpack_frame(row.base, full_frame)
         delta = next(deltas)
         return Segment(row, delta, self.unpack_frame(row, delta, base))
 
     def _plan_whole_packs(self, frames: Iterable[StoredFrame]) -> Iterator[list[PackRead]]:
-        """Yield windows with a request for each pack of the table. `frames` are sorted by pack."""
+        """Yield windows with one request for each pack in the table. `frames` must be sorted by pack."""
         reads = [PackRead(pack, 0, self._pack_sizes[digest], {}) for pack, digest in enumerate(self._table.packs)]
         for index, frame in enumerate(frames):
             reads[frame.pack].frames[index] = frame
@@ -188,16 +189,25 @@ class PackFetcher:
         fetch: Callable[[PackRead], _Frames],
         fetch_after_damage: Callable[[StoredFrame], bytes] | None,
     ) -> Generator[bytes]:
-        """Yield the frames of each window, while those of the next one are fetched."""
+        """Yield the frames of each window in order, while a thread pool prefetches the next window.
+
+        A frame is one compressed segment in a pack. A window is a batch of requests whose total size is bounded, so
+        holding only two at a time bounds memory use. `read.frames` is keyed by each frame's index in the output.
+
+        `fetch` performs one request, which covers several frames. If it raises DamagedObject, each of those frames
+        is retried individually with `fetch_after_damage`, unless that is None.
+        """
         pool = RequestPool(fetch, PARALLEL_REQUESTS, "pack-reads")
         try:
             current: list[tuple[PackRead, Future[_Frames]]] = []
+            # Each iteration submits one window and consumes the previous one, hence the empty window at the end.
             for reads in chain(windows, [[]]):
                 following = [(read, pool.submit(read)) for read in reads]
                 for read, future in current:
                     if not read.frames:
-                        # A whole pack with only deltas. It is compared with its digest.
+                        # A pack with only deltas yields no frames, but its digest check must still succeed.
                         pool.wait_for_result(future, self._repository.location)
+
                 in_order = sorted((index, read, future) for read, future in current for index in read.frames)
                 for index, read, future in in_order:
                     try:
@@ -221,17 +231,19 @@ class PackFetcher:
 
     def _fetch_alone(self, frame: StoredFrame) -> bytes:
         """Fetch one frame without its neighbours: one damaged chunk of an encrypted pack fails the whole request."""
-        return self._fetch_range(plan_reads([frame])[0])[0]
+        [read] = plan_reads([frame])
+        return self._fetch_range(read)[0]
 
     def _fetch_pack(self, read: PackRead) -> _Frames:
         digest = self._table.packs[read.pack].hex()
         return self._cut_frames(read, self._repository.get_verified(self._get_pack_name(read.pack), digest, read.end))
 
     def _cut_frames(self, read: PackRead, data: bytes) -> _Frames:
+        """Slice the response to a request into its frames."""
         with self._lock:
             self.bytes_read += len(data)
         ranges = {index: (frame.offset - read.start, frame.stored_length) for index, frame in read.frames.items()}
-        # Pages with equal content share a frame. It is copied once, however many rows name it.
+        # Identical pages share a frame. Copy it only once, no matter how many rows reference it.
         distinct_ranges = set(ranges.values())
         if sum(length for _, length in distinct_ranges) > read.end - read.start:
             raise self._repository.build_damage_error(self._get_pack_name(read.pack), "its segments overlap")

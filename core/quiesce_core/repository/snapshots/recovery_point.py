@@ -1,10 +1,12 @@
-"""The one reader of snapshots. Restore, verify, export, queries, diff and recover all use it. It needs no cluster.
+"""Reads the data at a recovery point, without a cluster. Restore, verify, export, query, diff and recover all use it.
 
-`RecoveryPoint.open_database` returns a database, which lists its pages, reads many of them, or gets single records.
-Each segment is compared with its digest and its checksum before anything of it is returned.
+A snapshot stores records in pages, and each page in one or more segments. Its page table has one "row" per segment,
+which locates the segment in a pack. `RecoveryPoint.open_database` returns a database from which callers can read
+whole pages or single records. Every segment is verified against its digest and checksum before it is returned.
 
-A point after its snapshot looks like a snapshot, too. Its changed pages are merged into a temporary file when a caller
-first needs them. They are not applied by the state machine, because a query would then need a whole store.
+A point that includes archived changes after the snapshot offers the same interface. Its changed pages are merged
+into a temporary file when they are first needed. The node's state machine is not used for this, because even a
+small query would then have to build a complete store.
 """
 
 from __future__ import annotations
@@ -60,44 +62,46 @@ from quiesce_core.snapshot.pages import (
     parse_record_count,
 )
 
-# The memory for the segments that `get_records` has read, for each recovery point.
+# The size of each recovery point's segment cache, which `get_records` uses.
 CACHE_BYTES = 32 << 20
-# The memory for a cached record, besides its bytes.
+# The estimated memory overhead of each cached record.
 _CACHED_RECORD_BYTES = 128
-# Native code returns records as a node stores them: docs/formats/node-directory.md. A key ends with the position.
+# Native code returns records in the node's storage format (docs/formats/node-directory.md). Keys end with the position.
 _POSITION = struct.Struct(">Q")
-# In a row, in place of the number of a pack: the frame is in the temporary file.
+# The pack number of a row whose frame is in the temporary file of merged changes.
 _MERGED = -1
 _CHANGES_PER_PROGRESS = 32
+# Pages are identified by (record cluster, page number). This page holds the database definition.
 _DEFINITION = DATABASE_PAGE, 0
 _get_page = attrgetter("cluster", "page")
 
 
 class RecoveryPoint:
-    """A state that can be restored: a snapshot, and the changes after it up to a position. Any thread may use it.
+    """A restorable state: a snapshot plus the archived changes up to a position. Instances are thread-safe.
 
     Args:
-        repository: has the snapshot and the changes.
-        manifest: the snapshot.
-        until: the position, from `resolve_target`. The constructor reads all changes up to it. None: no changes.
-        is_pinned: the caller pins the snapshot while it reads: see `pin_base_snapshot`. That also holds the changes.
-            Otherwise reads raise SnapshotDeleted instead of DamagedObject if the snapshot is gone.
-        on_progress: is called often while changes are read or merged. It may raise an error to stop that.
-        temporary_directory: for the changed records. None: the default directory for temporary files.
-        max_change_bytes: the limit for the changed records. None: no limit.
-        only_database: the name of the one database that the caller will open. The changed records of other databases
-            then take no space, and do not count for `max_change_bytes`. Empty: the caller may open any database.
-        table: the `table` of another point of the same snapshot, which saves its download and its memory.
+        repository: contains the snapshot and the changes.
+        manifest: the snapshot to start from.
+        until: a position from `resolve_target`, or None for the snapshot alone. The constructor reads all changes
+            up to this position, which can take a long time.
+        is_pinned: whether the caller has pinned the snapshot, and thereby the changes (see `pin_base_snapshot`).
+            If not, reads raise SnapshotDeleted instead of DamagedObject when the snapshot has been deleted.
+        on_progress: called frequently while changes are read or merged. It may raise an error to cancel.
+        temporary_directory: where changed records are spilled. Defaults to the system's temporary directory.
+        max_change_bytes: the maximum total size of the changed records, or None for no limit.
+        only_database: if set, the caller may open only this database. Changed records in other databases are then
+            discarded, and do not count towards `max_change_bytes`.
+        table: the page table from another point with the same snapshot, to avoid downloading and storing it twice.
 
     Attributes:
         snapshot: the manifest of the snapshot. `table` is its page table.
-        manifest: describes the state at the position: see `ChangeReplay.finish`. Without changes it is `snapshot`.
+        manifest: describes the state at the position (see `ChangeReplay.finish`). Without changes it is `snapshot`.
         position: the position of the state.
-        account_changes: the last change of each user after the snapshot. Only a restore may use them.
+        account_changes: the latest change to each user since the snapshot. Only a restore may use them.
 
     Raises:
-        DamagedObject: the page table or a change file is missing or was changed.
-        InvalidRequest: the changes up to `until` cannot follow this snapshot.
+        DamagedObject: the page table or a change file is missing or corrupt.
+        InvalidRequest: the snapshot is newer than `until`, or does not contain all databases.
         The errors of `Archive.read_changes` and of `ChangeReplay`.
     """
 
@@ -114,17 +118,21 @@ class RecoveryPoint:
         only_database: str = "",
         table: PageTable | None = None,
     ) -> None:
+        """Load the snapshot's page table, and replay the archived changes up to `until` if it is set."""
         self._is_pinned = is_pinned
         self._on_progress = on_progress
         self.repository = repository
-        self.snapshot = self.manifest = manifest
+        # `snapshot` never changes. A replay advances `manifest` and `position` to the state at `until`.
+        self.snapshot = manifest
+        self.manifest = manifest
         self.position = ChangePosition(manifest.log_position.index)
         self.table = table or read_checked_table(repository, manifest)
         self._fetcher = PackFetcher(repository, manifest, self.table)
         self._cache = _SegmentCache()
+
         self._create_replay = partial(ChangeReplay, manifest, temporary_directory, max_change_bytes)
         self._replay = self._create_replay()
-        # The databases that the changes have touched, and their rows after the merge, by name.
+        # By name: the databases that changed after the snapshot, and their page table rows once they are merged.
         self._changed: dict[str, ReplayedDatabase] = {}
         self._merged_rows: dict[str, list[SegmentRow]] = {}
         self._merge_lock = threading.Lock()
@@ -133,16 +141,18 @@ class RecoveryPoint:
         self.account_changes = self._replay.accounts.values()
 
     def _apply_changes(self, until: ChangePosition, only_database: str) -> None:
+        """Advance this point from the snapshot to `until`. Pages are merged later, on first use."""
         snapshot = self.snapshot
         if until < self.position or not snapshot.complete:
-            problem = "is from after it" if snapshot.complete else "has only some databases"
+            problem = "was taken after that position" if snapshot.complete else "contains only some databases"
             raise InvalidRequest(
-                detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
+                detail=f"cannot restore log position {until} from snapshot {snapshot.snapshot_id}: it {problem}"
             )
+
         replay = self._replay_changes(until, lambda database: only_database in ("", database.name))
         selected = next((database for database in replay.databases.values() if database.name == only_database), None)
         if selected is not None and selected.is_incomplete:
-            # An import or a recovery has filled it under another name. Its id is only known now.
+            # An import or a recovery filled the database under another name. Now that its id is known, replay again.
             replay = self._replay_changes(until, lambda database: database.id == selected.id)
         self._replay = replay
         self.manifest = replay.finish(until)
@@ -167,9 +177,9 @@ class RecoveryPoint:
         return self.position != ChangePosition(self.snapshot.log_position.index)
 
     def list_differing_databases(self, table: PageTable, own_rows: Callable[[str], list[SegmentRow]]) -> list[str]:
-        """Return the names of the databases in a table that have other pages than `own_rows` returns for them.
+        """Return the names of the databases whose pages in `table` differ from the rows that `own_rows` returns.
 
-        The owner pages of a changed database are not compared: only a store can put its owners into their pages.
+        The key owner pages of a changed database are skipped, because only a node's store can build them.
         """
         rows_by_number = {number: list(rows) for number, rows in groupby(table.rows, attrgetter("database"))}
 
@@ -177,12 +187,12 @@ class RecoveryPoint:
             compared = (row for row in rows if not (row.has_key_owners and name in self._changed))
             return [(row.cluster, row.page, row.segment, row.digest) for row in compared]
 
-        return [
-            entry.name
-            for number, entry in enumerate(table.databases)
-            if list_digests(entry.name, rows_by_number.get(number, ()))
-            != list_digests(entry.name, own_rows(entry.name))
-        ]
+        differing_names = []
+        for number, database in enumerate(table.databases):
+            name = database.name
+            if list_digests(name, rows_by_number.get(number, ())) != list_digests(name, own_rows(name)):
+                differing_names.append(name)
+        return differing_names
 
     @property
     def bytes_read(self) -> int:
@@ -190,36 +200,37 @@ class RecoveryPoint:
         return self._fetcher.bytes_read
 
     def open_database(self, name: str) -> SnapshotDatabase:
-        """Read the definition of a database.
+        """Open a database for reading. This fetches only its definition.
 
         Raises:
-            DatabaseNotInSnapshot: the snapshot has no such database.
-            DamagedObject: the definition is missing or was changed.
+            DatabaseNotInSnapshot: the snapshot contains no such database.
+            DamagedObject: the definition is missing or corrupt.
         """
         [database] = self.open_databases([name])
         return database
 
     def open_databases(self, names: Iterable[str]) -> Iterator[SnapshotDatabase]:
-        """Yield databases as `open_database` returns them. Their definitions are read ahead."""
+        """Like `open_database` for several databases, prefetching their definitions."""
         rows_by_name = {name: self._list_snapshot_rows(name) for name in names}
-        segments = self.read_segments(
-            row
-            for name, rows in rows_by_name.items()
-            if name not in self._changed or self._changed[name].definition is None
-            for row in _select_page(rows, _DEFINITION)
-        )
+        # Fetch only the definitions that no archived change has replaced. The loop below consumes them in order.
+        definition_rows: list[SegmentRow] = []
         for name, rows in rows_by_name.items():
-            if (changed := self._changed.get(name)) is None:
+            if name not in self._changed or self._changed[name].definition is None:
+                definition_rows += _select_page(rows, _DEFINITION)
+        segments = self.read_segments(definition_rows)
+
+        for name, rows in rows_by_name.items():
+            changed = self._changed.get(name)
+            if changed is None:
                 yield SnapshotDatabase(self, self._read_definition(name, rows, segments), rows, self._cache)
             else:
-                definition = self._complete_definition(
-                    changed, changed.definition or self._read_definition(name, rows, segments)
-                )
+                last_definition = changed.definition or self._read_definition(name, rows, segments)
+                definition = self._complete_definition(changed, last_definition)
                 kept_rows = [row for row in rows if row.cluster not in changed.dropped_clusters]
                 yield _ChangedDatabase(self, definition, kept_rows, self._cache, changed)
 
     def _complete_definition(self, changed: ReplayedDatabase, last_definition: Database) -> Database:
-        """Return a definition with the counters after all changes, as a snapshot at this position would have it."""
+        """Return the definition that a snapshot at this position would contain, with up-to-date counters."""
         try:
             definition = decode_database_page(encode_database_page(last_definition))
         except MalformedObject as error:
@@ -232,19 +243,24 @@ class RecoveryPoint:
         return definition
 
     def _read_definition(self, name: str, rows: list[SegmentRow], segments: Iterator[Segment]) -> Database:
-        """Return the definition of the database with these rows. Its page comes next in `segments`."""
+        """Decode and validate a database's definition, and fill in its id and record counts from the page table.
+
+        `rows` are all page table rows of the database. The definition page must be next in `segments`.
+        """
         page_rows = _select_page(rows, _DEFINITION)
         if not page_rows:
             raise self.build_table_error(f"it has no page for database {name}")
-        if (length := sum(row.raw_length for row in page_rows)) > MAX_PAGE_BYTES:
-            detail = f"the page of database {name} has {length} bytes, and the limit is {MAX_PAGE_BYTES}"
+        length = sum(row.raw_length for row in page_rows)
+        if length > MAX_PAGE_BYTES:
+            detail = f"the page of database {name} is {length} bytes long, but the limit is {MAX_PAGE_BYTES}"
             raise self.build_table_error(detail)
         try:
             definition = decode_database_page(b"".join(segment.raw for segment in islice(segments, len(page_rows))))
         except MalformedObject as error:
             raise self.build_segment_error(page_rows[0], error) from error
         if definition.name != name:
-            raise self.build_table_error(f"the page of database {name} is that of {definition.name}")
+            raise self.build_table_error(f"the page listed for database {name} belongs to database {definition.name}")
+
         definition.id = self.table.databases[rows[0].database].id
         if not definition.HasField("allocation"):
             definition.allocation.CopyFrom(get_id_allocation(definition))
@@ -253,15 +269,15 @@ class RecoveryPoint:
             if row.cluster in clusters:
                 clusters[row.cluster].records += row.records
             elif row.cluster != DATABASE_PAGE:
-                detail = f"it has records in record cluster {row.cluster}, which database {name} lacks"
+                detail = f"it lists records in record cluster {row.cluster}, which does not exist in database {name}"
                 raise self.build_table_error(detail)
         return definition
 
     def list_rows(self, name: str) -> list[SegmentRow]:
-        """Return the rows of a database for `read_segments`. Their `database` has no meaning.
+        """Return a database's page table rows at this point, for `read_segments`. Ignore their `database` field.
 
-        The first call merges the changes of the database, and compares the result with the checksums of the nodes.
-        A changed database has no rows for owner pages: use `read_key_owners`.
+        The first call merges the database's changes, and verifies the result against the nodes' checksums. The rows
+        of a changed database do not include key owner pages; use `read_key_owners` instead.
 
         Raises:
             DatabaseNotInSnapshot, DamagedObject: as in `open_database`.
@@ -276,44 +292,56 @@ class RecoveryPoint:
             return self._merged_rows[name]
 
     def _list_snapshot_rows(self, name: str) -> list[SegmentRow]:
-        """Return the rows in the page table of the database that has this name at the position."""
+        """Return the snapshot's unmerged rows for the database that is called `name` at this point."""
         if all(database.name != name for database in self.manifest.databases):
             if self.has_changes:
                 raise reasons.database_not_at_point(database=name, position=self.position)
             raise reasons.database_not_in_snapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
         if (changed := self._changed.get(name)) is not None:
             if changed.is_incomplete:
-                raise AssertionError(f"this recovery point was opened for another database than {name}")
+                raise AssertionError(f"this recovery point was not opened for database {name}")
             name = changed.snapshot_name
         number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
         if number is None:
-            return []
-        start, end = (bisect_left(self.table.rows, n, key=lambda row: row.database) for n in (number, number + 1))
+            return []  # the database was created after the snapshot
+        start = bisect_left(self.table.rows, number, key=lambda row: row.database)
+        end = bisect_right(self.table.rows, number, key=lambda row: row.database)
         return self.table.rows[start:end]
 
     def _merge_changes(self, changed: ReplayedDatabase, snapshot_rows: list[SegmentRow]) -> list[SegmentRow]:
-        """Return the rows of a database after its changes. Only the pages with changes are read."""
+        """Merge a database's archived changes into its snapshot, and return the resulting page table rows.
+
+        Unchanged pages keep their rows and are not read. The definition and each changed page are written to the
+        temporary file, and get new rows that point there.
+        """
         pages = [(cluster, page) for cluster in sorted(changed.pages) for page in changed.pages[cluster].list_pages()]
         old_rows = [row for row in snapshot_rows if row.cluster not in (DATABASE_PAGE, *changed.dropped_clusters)]
         replaced_rows = {page: _select_page(old_rows, page) for page in pages}
         rows = [row for row in old_rows if _get_page(row) not in replaced_rows]
+
         definition_page = encode_database_segments(self.open_database(changed.name).definition)
         rows += (self._store_segment(_DEFINITION, number, raw) for number, (raw, _) in enumerate(definition_page))
+
         segments = self.read_segments(row for page_rows in replaced_rows.values() for row in page_rows)
         for (cluster, page), page_rows in replaced_rows.items():
             old_segments = (segment.raw for segment in islice(segments, len(page_rows)))
             rows += self._merge_page(changed.pages[cluster], (cluster, page), old_segments)
             self._on_progress()
+
         rows = sorted((replace(row, database=0) for row in rows), key=attrgetter("sort_key"))
-        computed = tally_table(PageTable([TableDatabase(changed.name, changed.id)], [], rows))
-        stated = {(changed.name, cluster): tally for cluster, tally in changed.tallies.items()}
-        for difference in describe_differences(computed, stated):
-            detail = f"at log position {self.position}, {difference}"
-            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
+        self._verify_merged_rows(changed, rows)
         return rows
 
+    def _verify_merged_rows(self, changed: ReplayedDatabase, rows: list[SegmentRow]) -> None:
+        """Raise ChangesDoNotFit unless the rows have the record counts and checksums that the nodes logged."""
+        computed = tally_table(PageTable([TableDatabase(changed.name, changed.id)], [], rows))
+        logged = {(changed.name, cluster): tally for cluster, tally in changed.tallies.items()}
+        for difference in describe_differences(computed, logged):
+            detail = f"at log position {self.position}, {difference}"
+            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
+
     def _merge_page(self, changes: ChangedPages, page: tuple[int, int], segments: Iterable[bytes]) -> list[SegmentRow]:
-        """Return the rows of a page after its changes, given its segments before them."""
+        """Apply changes to a page's `segments` from the snapshot, store the new segments, and return their rows."""
         rows: list[SegmentRow] = []
         try:
             changes.merge_page(page[1], segments, lambda raw: rows.append(self._store_segment(page, len(rows), raw)))
@@ -322,17 +350,35 @@ class RecoveryPoint:
         return rows
 
     def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
-        """Write a segment to the temporary file, and return its row. Raises ValueError if it is malformed."""
+        """Write a segment with replayed changes to the temporary file, and return a page table row that points to it.
+
+        `page` is (record cluster id, page number), and `number` is the segment's index in that page. The page with
+        the database definition contains no records. Raises ValueError if the segment is malformed.
+        """
+        cluster, page_number = page
         records = 0
         checksum = b""
         if page != _DEFINITION:
             records = parse_record_count(raw)
-            checksum = segment_checksum(page[1], raw)
-        extent = self._replay.file.append(compress(raw))
-        return SegmentRow(0, *page, number, compute_digest(raw), records, len(raw), _MERGED, *extent, 0, checksum)
+            checksum = segment_checksum(page_number, raw)
+        offset, stored_length = self._replay.file.append(compress(raw))
+        return SegmentRow(
+            database=0,
+            cluster=cluster,
+            page=page_number,
+            segment=number,
+            digest=compute_digest(raw),
+            records=records,
+            raw_length=len(raw),
+            pack=_MERGED,
+            offset=offset,
+            stored_length=stored_length,
+            stamp=0,
+            checksum=checksum,
+        )
 
     def read_segments(self, rows: Iterable[SegmentRow]) -> Iterator[Segment]:
-        """Yield the segments of rows of the page table, in the given order. It reads ahead, in bounded memory.
+        """Yield the verified segments for these page table rows in order, with bounded read-ahead.
 
         Raises:
             DamagedObject: a pack is missing, or a segment does not match its row.
@@ -341,7 +387,8 @@ class RecoveryPoint:
         try:
             with closing(self._fetcher.fetch_segments(row for row in rows_ahead if row.pack != _MERGED)) as segments:
                 for row in rows:
-                    yield self._check_records(self._read_merged(row) if row.pack == _MERGED else next(segments))
+                    segment = self._read_merged(row) if row.pack == _MERGED else next(segments)
+                    yield self._check_records(segment)
         except DamagedObject:
             if not self._is_pinned:
                 self.check_not_deleted()
@@ -355,12 +402,12 @@ class RecoveryPoint:
             raise self.build_segment_error(row, error) from error
 
     def check_not_deleted(self) -> None:
-        """Raise SnapshotDeleted if the repository no longer has the snapshot."""
+        """Raise SnapshotDeleted if the snapshot is no longer in the repository."""
         if not has_snapshot(self.repository, self.manifest.snapshot_id):
             raise reasons.snapshot_deleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
 
     def read_records(self, rows: Iterable[SegmentRow]) -> Iterator[Record]:
-        """Yield the records in rows of the page table. Raises DamagedObject."""
+        """Yield the records stored in these page table rows. Raises DamagedObject."""
         for segment in self.read_segments(rows):
             yield from (_build_record(segment.row.cluster, *stored) for stored in self.decode_records(segment))
 
@@ -379,19 +426,19 @@ class RecoveryPoint:
         except ValueError as error:
             raise self.build_segment_error(row, error) from error
         if row.checksum and checksum != row.checksum:
-            detail = f"the records of page {row.page} in record cluster {row.cluster} do not fit their checksum"
+            detail = f"the records of page {row.page} in record cluster {row.cluster} do not match their checksum"
             raise self.build_table_error(detail)
         return segment
 
     def decode_key_owners(self, segment: Segment) -> list[KeyOwner]:
-        """Return the content of an owner page. Raises DamagedObject."""
+        """Decode a segment of a key owner page. Raises DamagedObject."""
         try:
             return decode_key_owners(segment.raw)
         except MalformedObject as error:
             raise self.build_segment_error(segment.row, error) from error
 
     def decode_records(self, segment: Segment) -> list[tuple[bytes, bytes]]:
-        """Return the records of a segment as a node stores them. Each key is the position.
+        """Return a segment's records as (key, value) in the node's storage format. The key is the encoded position.
 
         Raises:
             DamagedObject: the segment is malformed.
@@ -402,18 +449,18 @@ class RecoveryPoint:
             raise self.build_segment_error(segment.row, error) from error
 
     def build_segment_error(self, row: SegmentRow, detail: object) -> DamagedObject:
-        """Return the error for a damaged segment. It names the pack."""
+        """Return a DamagedObject error for the pack, or the temporary file, that contains a segment."""
         if row.pack == _MERGED:
             return self.repository.build_damage_error("the temporary file of merged changes", detail)
         return self._fetcher.build_frame_error(row, detail)
 
     def build_table_error(self, detail: str) -> DamagedObject:
-        """Return the error for a page table that does not fit its segments."""
+        """Return a DamagedObject error for a page table that does not match its segments."""
         return self.repository.build_damage_error(storage.format_table_name(self.manifest.table.digest), detail)
 
 
 class SnapshotDatabase:
-    """The `PointDatabase` in a repository. It also offers the owners of DICTIONARY keys."""
+    """A `PointDatabase` that reads from a repository. It also provides the owners of DICTIONARY index keys."""
 
     def __init__(
         self, point: RecoveryPoint, definition: Database, rows: list[SegmentRow], cache: _SegmentCache
@@ -433,11 +480,11 @@ class SnapshotDatabase:
         return (row for page in pages for row in _select_page(self.rows, page))
 
     def estimate_page_bytes(self, page: tuple[int, int]) -> int:
-        """Return at most how many bytes `get_records` reads for a page. This reads nothing."""
+        """Return an upper bound for the bytes that `get_records` reads from a page, without doing any I/O."""
         return sum(row.raw_length for row in _select_page(self._snapshot_rows, page))
 
     def list_pages(self) -> Sequence[PageSummary]:
-        """Return the pages that have records, in the order of their record ids."""
+        """Return the pages that contain records, in record id order."""
         return self._pages
 
     @cached_attribute
@@ -446,13 +493,13 @@ class SnapshotDatabase:
         return [_summarise_page(rows) for rows in pages]
 
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
-        """Yield the records of pages, one list for each segment. `PointDatabase.read_pages` has the details."""
+        """Yield the records of these pages, one list per segment. See `PointDatabase.read_pages`."""
         for segment in self._point.read_segments(self.find_rows(map(_get_page, pages))):
             cluster = segment.row.cluster
             yield [_build_record(cluster, key, value) for key, value in self._point.decode_records(segment)]
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
-        """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
+        """Return the records that exist, in the given order. See `PointDatabase.get_records`."""
         valid_ids = ((cluster, position) for cluster, position in ids if cluster >= 0 and 0 <= position < 1 << 64)
         rids = [(cluster, _POSITION.pack(position)) for cluster, position in valid_ids]
         keys_by_page: dict[tuple[int, int], list[bytes]] = {}
@@ -462,7 +509,7 @@ class SnapshotDatabase:
         return [_build_record(*rid, values[rid]) for rid in rids if values.get(rid)]
 
     def _read_values(self, keys_by_page: dict[tuple[int, int], list[bytes]]) -> dict[tuple[int, bytes], bytes]:
-        """Return stored records by record cluster and key. A missing record has no value, or an empty one."""
+        """Return stored records by (record cluster, key). A missing record is omitted, or has an empty value."""
         rows = [row for page in sorted(keys_by_page) for row in _select_page(self._snapshot_rows, page)]
         values: dict[tuple[int, bytes], bytes] = {}
         for row, stored in self._read_through_cache(rows):
@@ -484,7 +531,10 @@ class SnapshotDatabase:
             yield segment.row, stored
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the owner pages of a DICTIONARY index: the keys that the highest record id with them does not own."""
+        """Yield the key owner pages of a DICTIONARY index.
+
+        By default, a key belongs to the highest record id with that key. These pages list only the exceptions.
+        """
         first = max(index_id << OWNER_PAGE_BITS, 1)
         last = ((index_id + 1) << OWNER_PAGE_BITS) - 1
         start = bisect_left(self._snapshot_rows, (DATABASE_PAGE, first), key=_get_page)
@@ -493,7 +543,7 @@ class SnapshotDatabase:
 
 
 class _ChangedDatabase(SnapshotDatabase):
-    """A database with changes after the snapshot. Reads of single records need no merge."""
+    """A database that changed after the snapshot. Single records can be read without merging its pages."""
 
     def __init__(
         self,
@@ -507,10 +557,13 @@ class _ChangedDatabase(SnapshotDatabase):
         self._changed = changed
 
     def estimate_page_bytes(self, page: tuple[int, int]) -> int:
-        pages = self._changed.pages.get(page[0])
-        return super().estimate_page_bytes(page) + (pages.spilled_bytes[page[1]] if pages else 0)
+        cluster, page_number = page
+        pages = self._changed.pages.get(cluster)
+        changed_bytes = pages.spilled_bytes[page_number] if pages else 0
+        return super().estimate_page_bytes(page) + changed_bytes
 
     def _read_values(self, keys_by_page: dict[tuple[int, int], list[bytes]]) -> dict[tuple[int, bytes], bytes]:
+        """Look records up in the changes first, and in the snapshot only if they are unchanged or need a base."""
         changed_values = {}
         snapshot_keys: dict[tuple[int, int], list[bytes]] = {}
         for (cluster, page), keys in keys_by_page.items():
@@ -530,11 +583,11 @@ class _ChangedDatabase(SnapshotDatabase):
         return values
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the owners in the snapshot, and then the changed ones. A later list overrides the earlier ones."""
+        """Yield the key owners in the snapshot, followed by the changed owners. Later lists override earlier ones."""
         definition = next(index for index in self.definition.indexes if index.id == index_id)
         clusters = set(Schema(self.definition).list_cluster_ids(definition.class_name))
         for owners in chain(super().read_key_owners(index_id), self._changed.read_key_owners(index_id)):
-            # A change of the schema can take a record cluster from the index, and does not list its keys.
+            # A schema change can remove a record cluster from the index without logging the affected keys.
             rids = {rid for _, rid in owners if rid and rid[0] in clusters}
             doubtful = {rid for rid in rids if rid[0] in self._changed.dropped_clusters}
             rids -= {rid for rid in doubtful if not self.get_records([rid])}
@@ -559,7 +612,7 @@ def _build_record(cluster: int, key: bytes, value: bytes) -> Record:
 
 
 class _SegmentCache:
-    """The stored records of the segments that were used last, up to CACHE_BYTES."""
+    """An LRU cache of decoded segments, limited to CACHE_BYTES."""
 
     def __init__(self) -> None:
         self._segments: OrderedDict[SegmentRow, dict[bytes, bytes]] = OrderedDict()
@@ -578,7 +631,8 @@ class _SegmentCache:
                 self._segments[row] = stored
                 self._bytes += self._estimate_bytes(row)
             while self._bytes > CACHE_BYTES:
-                self._bytes -= self._estimate_bytes(self._segments.popitem(last=False)[0])
+                evicted_row, _ = self._segments.popitem(last=False)
+                self._bytes -= self._estimate_bytes(evicted_row)
 
     @staticmethod
     def _estimate_bytes(row: SegmentRow) -> int:
@@ -592,9 +646,10 @@ def pin_base_snapshot(
     reason: str,
     on_pin_failure: Callable[[QuiesceError], None] = lambda _: None,
 ) -> Iterator[Callable[..., RecoveryPoint]]:
-    """Pin a snapshot, and yield a function that opens its recovery points, with the options of `RecoveryPoint`.
+    """Pin a snapshot for the `with` block, and yield a factory for recovery points that are based on it.
 
-    A read-only repository is read without a pin. Raises the errors of `pin_while_reading`.
+    The factory takes the keyword arguments of `RecoveryPoint`, for example `open_point(until=position)`. A read-only
+    repository is read without a pin. Raises the same errors as `pin_while_reading`.
     """
     failures: list[QuiesceError] = []
     with pin_while_reading(repository, snapshot.snapshot_id, reason, on_pin_failure=failures.append):
@@ -604,28 +659,27 @@ def pin_base_snapshot(
 
 
 def read_checked_table(repository: Repository, manifest: SnapshotContent) -> PageTable:
-    """Return the page table of a snapshot, after comparing it with the manifest.
+    """Read a snapshot's page table, and verify that it is consistent with the manifest.
 
     Raises:
-        DamagedObject: the table is missing or was changed, or does not match the manifest.
+        DamagedObject: the table is missing or corrupt, or does not match the manifest.
     """
     table = repository.read_table(manifest)
     name = storage.format_table_name(manifest.table.digest)
     if compute_table_content_id(table) != manifest.content_id:
-        raise repository.build_damage_error(name, f"its pages do not make the content id {manifest.content_id}")
+        raise repository.build_damage_error(name, f"its pages do not match the content id {manifest.content_id}")
     if {pack.digest for pack in manifest.packs} != {pack.hex() for pack in table.packs}:
-        raise repository.build_damage_error(name, "it lists other packs than the manifest")
-    if [(database.name, database.id) for database in table.databases] != [
-        (database.name, database.id) for database in manifest.databases
-    ]:
-        raise repository.build_damage_error(name, "it lists other databases than the manifest")
+        raise repository.build_damage_error(name, "its packs do not match the manifest")
+
+    table_databases = [(database.name, database.id) for database in table.databases]
+    if table_databases != [(database.name, database.id) for database in manifest.databases]:
+        raise repository.build_damage_error(name, "its databases do not match the manifest")
+
     record_counts: Counter[int] = Counter()
     for row in table.rows:
         record_counts[row.database] += row.records
-    if [record_counts[number] for number in range(len(table.databases))] != [
-        database.records for database in manifest.databases
-    ]:
-        raise repository.build_damage_error(name, "it counts other records than the manifest")
+    if any(record_counts[number] != database.records for number, database in enumerate(manifest.databases)):
+        raise repository.build_damage_error(name, "its record counts do not match the manifest")
     if manifest.records_checksum and digest_tallies(tally_table(table)) != manifest.records_checksum:
-        raise repository.build_damage_error(name, f"its pages do not make the checksum {manifest.records_checksum}")
+        raise repository.build_damage_error(name, f"its pages do not match the checksum {manifest.records_checksum}")
     return table

@@ -1,6 +1,7 @@
-"""Replays archived changes on the description of a snapshot: which databases exist then, and what has changed in them.
+"""Replays archived changes on top of a snapshot's metadata, to find which databases exist and what changed in them.
 
-It reads no record of the snapshot. `RecoveryPoint` merges the result into the pages that its callers read.
+This is the first step of point-in-time recovery, and reads none of the snapshot's records. `RecoveryPoint` later
+merges the collected changes into the pages that its callers read.
 """
 
 from __future__ import annotations
@@ -25,54 +26,54 @@ from quiesce_core.snapshot.checksums import RecordTally, tally_table
 from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, NO_DIGEST, DatabaseSummary, Manifest, UnbuiltIndex
 from quiesce_core.snapshot.pages import KeyOwner, PageTable
 
-# The memory for a changed key, besides its bytes.
+# The estimated memory overhead of each buffered key owner.
 _OWNER_OVERHEAD_BYTES = 200
 _OWNERS = msgspec.msgpack.Decoder(list[KeyOwner])
-# A restore writes the owners in lists of this length.
+# A restore writes key owners in batches of this size.
 _OWNERS_PER_CHUNK = 10_000
 
 
 @dataclass(slots=True)
 class ReplayedDatabase:
-    """A database after the changes. The dicts are by record cluster."""
+    """The state of a database after the replayed changes. Dicts are keyed by record cluster id unless noted."""
 
     file: SpillFile
     id: int
     name: str
-    # Its name in the snapshot. Empty: it was created later.
+    # The database's name in the snapshot, or empty if it was created later.
     snapshot_name: str
-    # What the nodes had: the last values in a change, or else those of the snapshot.
+    # Record counts and checksums as the nodes computed them: from the latest change, or else from the snapshot.
     tallies: dict[int, RecordTally] = field(default_factory=dict)
     is_changed: bool = False
-    # Some of its changed records were left out, so it must not be read.
+    # Set if some changed records were discarded, in which case the database must not be read.
     is_incomplete: bool = False
-    # The last definition in a change. None: that of the snapshot.
+    # The definition from the latest schema change, or None if the snapshot's definition still applies.
     definition: Database | None = None
-    # Only those that have moved since that definition.
+    # Only for the record clusters that changed after that definition.
     next_positions: dict[int, int] = field(default_factory=dict)
-    # Their records in the snapshot are gone, even if a new record cluster has the same id.
+    # The snapshot's records in these record clusters are gone, even if the id was reused afterwards.
     dropped_clusters: set[int] = field(default_factory=set)
     pages: dict[int, ChangedPages] = field(default_factory=dict)
-    # By index: the changed owners of DICTIONARY keys in memory, and the earlier ones in the file.
+    # By index id: the changed owners of DICTIONARY keys that are still in memory, and the batches already spilled.
     buffered_owners: dict[int, dict[bytes, tuple[int, int] | None]] = field(default_factory=dict)
     spilled_owners: dict[int, list[Extent]] = field(default_factory=dict)
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the changed owners of the keys of a DICTIONARY index. A later list overrides the earlier ones."""
+        """Yield the changed key owners of a DICTIONARY index. Later lists override earlier ones."""
         return (_OWNERS.decode(self.file.read(extent)) for extent in self.spilled_owners.get(index_id, ()))
 
 
 class ChangeReplay:
-    """Takes the changes after a snapshot in their order, between `begin` and `finish`.
+    """Accumulates the changes after a snapshot. Call `begin`, then `apply` for each change in order, then `finish`.
 
     Args:
-        snapshot: a snapshot of all databases.
-        directory: gets a temporary file for the changed records. None: the default directory for such files.
-        max_bytes: the limit for the changed records that are kept, as they count in memory. None: no limit.
-        is_needed: whether the records of a change in this database are kept. Definitions and counts always are.
+        snapshot: a snapshot that contains all databases.
+        directory: where changed records are spilled. Defaults to the system's temporary directory.
+        max_bytes: the maximum total in-memory size of the changed records that are kept, or None for no limit.
+        is_needed: selects the databases whose changed records are kept. Definitions and counts are always kept.
 
     Raises:
-        ChangesDoNotFit: a change is of a database that does not exist.
+        ChangesDoNotFit: a change refers to a database that does not exist.
         TooManyChanges: the changes exceed `max_bytes`.
         DiskFailed: the temporary file cannot be written.
     """
@@ -87,17 +88,18 @@ class ChangeReplay:
         self._snapshot = snapshot
         self._is_needed = is_needed
         self.file = SpillFile(directory)
-        # By id, because a publication changes names.
+        # Keyed by id, because publishing a database renames it.
         self.databases: dict[int, ReplayedDatabase] = {}
-        # The last change of each user, by name.
+        # The latest change to each user, by name.
         self.accounts: dict[str, AccountChange] = {}
         self._next_database = snapshot.source.next_database
         self._time_ms = snapshot.log_position.time_ms
         self._max_bytes = max_bytes
-        self._buffered_bytes = self._spilled_bytes = 0
+        self._buffered_bytes = 0
+        self._spilled_bytes = 0
 
     def begin(self, table: PageTable) -> None:
-        """Note the databases in the page table of the snapshot."""
+        """Initialize the databases from the snapshot's page table."""
         by_name = {
             entry.name: ReplayedDatabase(self.file, entry.id, entry.name, entry.name) for entry in table.databases
         }
@@ -106,12 +108,13 @@ class ChangeReplay:
         self.databases = {database.id: database for database in by_name.values()}
 
     def apply(self, change: Change) -> None:
-        """Note the effects of the next change."""
+        """Record the effects of the next change."""
         self._time_ms = change.time_ms
         if change.HasField("account"):
             self.accounts[change.account.name] = change.account
             return
-        if (database := self.databases.get(change.database_id)) is None or change.HasField("schema"):
+        database = self.databases.get(change.database_id)
+        if database is None or change.HasField("schema"):
             database = self._apply_definition(change)
         database.is_changed = True
         for records in change.clusters:
@@ -130,7 +133,7 @@ class ChangeReplay:
             try:
                 self._buffered_bytes += pages.add(records)
             except (ValueError, struct.error) as error:
-                raise self._build_error(change, "has malformed records") from error
+                raise self._build_error(change, "contains malformed records") from error
         for owner in change.key_owners:
             rid = (owner.cluster, owner.position) if owner.HasField("cluster") else None
             database.buffered_owners.setdefault(owner.index_id, {})[owner.key] = rid
@@ -139,18 +142,25 @@ class ChangeReplay:
             self._spill()
 
     def _apply_definition(self, change: Change) -> ReplayedDatabase:
+        """Apply a change that creates, drops or redefines a database, and return that database."""
         schema = change.schema
-        if schema.created == (change.database_id in self.databases):
-            problem = "exists already" if schema.created else "does not exist"
-            raise self._build_error(change, f"is of database `{change.database}`, which {problem}")
+        exists = change.database_id in self.databases
         if schema.created:
-            self.databases[change.database_id] = ReplayedDatabase(self.file, change.database_id, change.database, "")
+            if exists:
+                raise self._build_error(change, f"creates database `{change.database}`, which already exists")
+            self.databases[change.database_id] = ReplayedDatabase(
+                self.file, change.database_id, change.database, snapshot_name=""
+            )
             self._next_database = max(self._next_database, change.database_id + 1)
+        elif not exists:
+            raise self._build_error(change, f"refers to database `{change.database}`, which does not exist")
         if schema.dropped:
             return self.databases.pop(change.database_id)
+
         database = self.databases[change.database_id]
-        # A copy, because a part of a message keeps its whole change file in memory.
-        database.name, database.definition = change.database, Database()
+        database.name = change.database
+        # Copy the definition, because a reference to a submessage would keep the whole change file in memory.
+        database.definition = Database()
         database.definition.CopyFrom(schema.definition)
         database.next_positions.clear()
         for cluster in schema.dropped_clusters:
@@ -164,6 +174,7 @@ class ChangeReplay:
         return reasons.changes_do_not_fit(snapshot_id=self._snapshot.snapshot_id, detail=detail)
 
     def _spill(self) -> None:
+        """Move all buffered records and key owners to the temporary file, enforcing the size limit."""
         self._spilled_bytes += self._buffered_bytes
         if self._max_bytes is not None and self._spilled_bytes > self._max_bytes:
             raise reasons.too_many_changes(snapshot_id=self._snapshot.snapshot_id, limit=format_size(self._max_bytes))
@@ -180,18 +191,19 @@ class ChangeReplay:
         self._buffered_bytes = 0
 
     def finish(self, until: ChangePosition) -> Manifest:
-        """Make the changes readable, and return the manifest that describes the state at this position.
+        """Flush the changes so that they can be read, and return a manifest that describes the state at `until`.
 
-        Its content id is zeros. It lacks the packs, the policies and the repositories, so it fits into any message.
+        The manifest is derived from the snapshot's manifest, and its content id is all zeros. Packs, policies and
+        repositories are omitted so that it fits in any message.
         """
         self._spill()
         snapshot = self._snapshot
         databases = sorted(self.databases.values(), key=lambda database: database.name)
         unbuilt_indexes = [index for database in databases for index in self._list_unbuilt_indexes(database)]
-        summaries = [
-            DatabaseSummary(database.name, database.id, sum(records for records, _ in database.tallies.values()), 0, 0)
-            for database in databases
-        ]
+        summaries = []
+        for database in databases:
+            records = sum(tally.records for tally in database.tallies.values())
+            summaries.append(DatabaseSummary(database.name, database.id, records, segments=0, bytes_raw=0))
         return replace(
             snapshot,
             log_position=replace(snapshot.log_position, index=until.log_index, time_ms=self._time_ms),

@@ -1,4 +1,4 @@
-"""The checks before a restore, which are also its dry run. They change nothing, and read no pages."""
+"""The preflight checks of a restore, which also serve as its dry run. They change nothing, and read no record pages."""
 
 from __future__ import annotations
 
@@ -16,24 +16,27 @@ from quiesce_core.snapshot.manifest import Manifest
 def check_restorable(
     repository: Repository, manifest: Manifest, exclusions: RestoreExclusions, until: ChangePosition | None = None
 ) -> Manifest:
-    """Check the exclusions and the tables of a snapshot, that the packs which a restore needs exist, and the changes.
+    """Check that a restore of a snapshot up to `until` can start, and return the manifest of the restored state.
 
-    Return the manifest that describes the restored state.
+    This reads the snapshot's tables and the archived changes, and validates the exclusions. The packs that the
+    restore needs are only checked for existence and size.
 
     Raises:
-        InvalidRequest: an exclusion is not in the snapshot.
-        DamagedObject: a table is damaged, or a pack is missing or has a wrong length.
+        InvalidRequest: an excluded database or index is not in the snapshot.
+        DamagedObject: a table is damaged, or a pack is missing or has the wrong size.
         The errors of `RecoveryPoint`.
     """
     point = RecoveryPoint(repository, manifest, until=until)
     table = point.table
     check_exclusions(point, exclusions)
     _, restored_manifest = read_restored_accounts(point, exclusions)
+
     rows = (row for row in table.rows if table.databases[row.database].name not in exclusions.databases)
     needed_digests = {table.packs[frame.pack].hex() for row in rows for frame in row.frames}
     missing_names = ObjectListing(repository, unusable_names=()).find_missing(manifest)
-    if name := min(missing_names.intersection(map(storage.format_pack_name, needed_digests)), default=None):
-        raise repository.build_damage_error(name, "it is missing, or has a wrong length")
+    missing_packs = missing_names.intersection(map(storage.format_pack_name, needed_digests))
+    if missing_packs:
+        raise repository.build_damage_error(min(missing_packs), "it is missing, or has the wrong size")
     return restored_manifest
 
 
@@ -44,22 +47,22 @@ def check_exclusions(point: RecoveryPoint, exclusions: RestoreExclusions) -> Non
     indexes = [index.partition("/") for index in exclusions.indexes]
     for name in (*exclusions.databases, *(database_name for database_name, _, _ in indexes)):
         if name not in names:
-            raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database `{name}` to leave out")
+            raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database `{name}` to exclude")
     for name, _, index_name in indexes:
         try:
             database = point.open_database(name).definition
         except DamagedObject:
-            continue  # the load reports the damage with its remedy, unless the database is left out
+            continue  # loading the database reports the damage with a remedy, unless the database is excluded
         if all(index.name != index_name for index in database.indexes):
-            detail = f"snapshot {manifest.snapshot_id} has no index `{name}/{index_name}` to leave out"
+            detail = f"snapshot {manifest.snapshot_id} has no index `{name}/{index_name}` to exclude"
             raise InvalidRequest(detail=detail)
 
 
 def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) -> tuple[list[Account], Manifest]:
-    """Return the accounts at a point, or none if they are excluded, and the point's manifest with their numbers.
+    """Return the accounts to restore (none if users are excluded), and the manifest with updated user counts.
 
     Raises:
-        DamagedObject: the user table is damaged. The error has the remedy.
+        DamagedObject: the user table is damaged. The message explains how to restore without it.
     """
     if exclusions.users:
         return [], point.manifest
@@ -67,7 +70,7 @@ def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) 
         return read_changed_accounts(point.repository, point.manifest, point.account_changes)
     except DamagedObject as damage:
         detail = (
-            f"{damage.fields['detail']}. So the users cannot be restored. "
-            "Add `--without-users` to restore the databases"
+            f"{damage.fields['detail']}. As a result, the users cannot be restored. "
+            "Add `--without-users` to restore only the databases"
         )
         raise DamagedObject(**{**damage.fields, "detail": detail}) from damage

@@ -1,7 +1,7 @@
-"""A snapshot as one file: a repository with one snapshot of chosen databases. Format: docs/formats/snapshot-file.md.
+"""Snapshot files: selected databases from a snapshot in one portable file. Format: docs/formats/snapshot-file.md.
 
-`save_snapshot_file` writes one, and `open_snapshot_file` returns it as a RecoveryPoint. The file has its own keys, and
-never has users, policies or addresses of repositories.
+Internally, the file is a repository with a single snapshot. `save_snapshot_file` writes it, and `open_snapshot_file`
+opens it as a RecoveryPoint. It has its own keys, and never contains users, policies or repository addresses.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ _KEY_LABEL = "file"
 class DatabaseToSave(NamedTuple):
     """One database of a snapshot. `manifest` is the result of `reduce_manifest` for it.
 
-    `segments` has its rows in the order of the page table, each with a full frame. Their places in packs and their
-    bases are ignored.
+    `segments` yields its rows in page table order, each with a full frame (never a delta). The pack locations and
+    delta bases in the rows are ignored.
     """
 
     manifest: Manifest
@@ -54,7 +54,7 @@ class DatabaseToSave(NamedTuple):
 
 
 def select_databases_to_save(point: RecoveryPoint, names: Iterable[str]) -> list[DatabaseToSave]:
-    """Return databases of a recovery point for `save_snapshot_file`. Raises DatabaseNotInSnapshot."""
+    """Prepare these databases of a recovery point for `save_snapshot_file`. Raises DatabaseNotInSnapshot."""
 
     def read_frames(rows: list[SegmentRow]) -> Iterator[tuple[SegmentRow, bytes]]:
         for segment in point.read_segments(rows):
@@ -74,16 +74,11 @@ def save_snapshot_file(
     overwrite: bool = False,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> Manifest:
-    """Write one or more databases of the same snapshot to a file, and return the manifest in it.
+    """Write one or more databases from the same snapshot to a file, and return the file's manifest.
 
-    The file gets its name after it was read back and checked. Only its owner can read it.
-
-    Args:
-        path: the file.
-        databases: see `select_databases_to_save`.
-        passphrase: encrypts the file. Empty: the file is plain.
-        overwrite: replace an existing file.
-        progress: gets the number of segments that are written, and the number of all.
+    The data goes to a temporary file, which is read back and verified before it is renamed to `path`. Only its
+    owner can read it. The file is encrypted if a `passphrase` is given. `databases` come from
+    `select_databases_to_save`, and `progress(done, total)` counts segments.
 
     Raises:
         FileExists, FileUnusable: the file exists, or cannot be written.
@@ -96,7 +91,8 @@ def save_snapshot_file(
         store = FileStore(output.temporary_path, str(path), output.file)
         repository = _create_repository(store, passphrase)
         table, packs = _write_packs(repository, databases, progress)
-        summary = TableSummary(*repository.put_table(table), len(table.rows))
+        table_digest, table_size = repository.put_table(table)
+        summary = TableSummary(table_digest, table_size, len(table.rows))
         manifest = _build_manifest([database.manifest for database in databases], table, summary, packs)
         repository.objects.put_if_absent(storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest))
         store.write_directory()
@@ -120,26 +116,29 @@ def _create_repository(store: FileStore, passphrase: str) -> Repository:
 def _write_packs(
     repository: Repository, databases: Sequence[DatabaseToSave], progress: Callable[[int, int], None]
 ) -> tuple[PageTable, list[PackSummary]]:
-    """Store the segments in new packs, in their order. Return their page table and the packs."""
+    """Write the databases' segments into new packs, in order. Return a page table for them, and the packs."""
     summaries = [database.manifest.databases[0] for database in databases]
     segment_count = sum(summary.segments for summary in summaries)
     rows: list[SegmentRow] = []
     packs: list[PackSummary] = []
-    # Number of the pack, offset and length, by digest. Equal segments share a frame, so no two packs are equal.
-    places: dict[bytes, tuple[int, int, int]] = {}
+    # Maps a digest to (pack number, offset, length). Identical segments share a frame, so no two packs are identical.
+    locations: dict[bytes, tuple[int, int, int]] = {}
     builder = PackBuilder()
     for number, database in enumerate(databases):
         for row, frame in database.segments:
-            if row.digest not in places:
+            if row.digest not in locations:
                 if not builder.has_space_for(frame):
                     packs.append(_put_pack(repository, builder))
                     builder = PackBuilder()
-                places[row.digest] = len(packs), builder.add(row.digest, frame, row.raw_length), len(frame)
-            pack, offset, stored_length = places[row.digest]
+                offset = builder.add(row.digest, frame, row.raw_length)
+                locations[row.digest] = len(packs), offset, len(frame)
+            pack, offset, stored_length = locations[row.digest]
             moved = replace(row, database=number, pack=pack, offset=offset, stored_length=stored_length)
+            # The file stores every segment in full, so clear the fields that are used for deltas.
             rows.append(replace(moved, base=None, signature=None))
             progress(len(rows), segment_count)
     packs.append(_put_pack(repository, builder))
+
     table_databases = [TableDatabase(summary.name, summary.id) for summary in summaries]
     table = PageTable(table_databases, [bytes.fromhex(pack.digest) for pack in packs], rows)
     if summarise_databases(table) != summaries:
@@ -156,7 +155,7 @@ def _put_pack(repository: Repository, builder: PackBuilder) -> PackSummary:
 def _build_manifest(
     manifests: Sequence[Manifest], table: PageTable, summary: TableSummary, packs: list[PackSummary]
 ) -> Manifest:
-    """Return the manifest of a file, given those of its single databases."""
+    """Combine the per-database manifests into the file's manifest, recomputing checksums and totals from `table`."""
     first = manifests[0]
     unbuilt = [index for manifest in manifests for index in manifest.source.unbuilt_indexes]
     return replace(
@@ -169,7 +168,7 @@ def _build_manifest(
         totals=replace(
             first.totals,
             records=sum(row.records for row in table.rows),
-            pages=len({row.sort_key[:3] for row in table.rows}),
+            pages=len({(row.database, row.cluster, row.page) for row in table.rows}),
             bytes_raw=sum(row.raw_length for row in table.rows),
             bytes_stored=sum(row.stored_length for row in table.rows),
         ),
@@ -183,24 +182,22 @@ def is_snapshot_file_encrypted(path: Path) -> bool:
 
 
 def open_snapshot_file(path: Path, passphrase: str = "", *, check_packs: bool = True, name: str = "") -> RecoveryPoint:
-    """Open the snapshot in a file. It needs no pin. The file is closed when the result is collected.
+    """Open the snapshot in a snapshot file. The file is closed when the result is garbage collected.
 
-    Args:
-        path: the file.
-        passphrase: that of the file. If it is given, a plain file is refused: it may have replaced the real one.
-        check_packs: read the whole file now, and check every byte. Without it, segments are checked when they are read.
-        name: the name of the file in errors, if it is not `path`.
+    If a `passphrase` is given, an unencrypted file is rejected, because it may have been swapped for the real one.
+    With `check_packs`, the whole file is verified now; otherwise segments are verified as they are read. `name`
+    replaces `path` in error messages. The snapshot does not have to be pinned.
 
     Raises:
-        FileUnusable: the file cannot be read, is no snapshot file, or is plain although a passphrase is given.
-        OrientDbBackupFile: it is a zip archive. The message says how to convert it.
+        FileUnusable: the file is unreadable, is not a snapshot file, or is unexpectedly unencrypted.
+        OrientDbBackupFile: it is a zip archive. The message explains how to convert it.
         SnapshotFileLocked: the passphrase is missing or wrong.
-        DamagedSnapshotFile, DamagedObject: the file is cut, or was changed.
+        DamagedSnapshotFile, DamagedObject: the file is truncated or corrupt.
     """
     store = FileStore(path, name or str(path))
     protection = _read_protection(store)
     if passphrase and not protection.encrypted:
-        detail = "it is not encrypted, but a passphrase is given. If you expected a plain file, give no passphrase"
+        detail = "it is not encrypted, but a passphrase was specified. If this is expected, omit the passphrase"
         raise FileUnusable(file=store.location, detail=detail)
     objects = TrackedStore(store)
     encrypted = EncryptedStore(objects, _unlock(store, protection.id, passphrase)) if protection.encrypted else None
@@ -221,30 +218,30 @@ def _read_protection(store: FileStore) -> Protection:
 
 
 def _unlock(store: FileStore, repository_id: str, passphrase: str) -> Keyring:
-    # Each key costs a slow hash, and the file may come from an attacker.
+    # Each slot costs a slow key derivation, so a malicious file with many slots could tie up the process.
     if sum(1 for _ in store.list_objects(storage.KEYS)) != 1:
-        raise store.build_damage_error("it does not have exactly one key")
+        raise store.build_damage_error("it must contain exactly one key")
     if not (slots := read_key_slots(store)):
-        raise store.build_damage_error("its key was changed")
+        raise store.build_damage_error("its key is corrupt")
     keyring = open_key_slots(store, repository_id, slots, [passphrase]) if passphrase else None
     if keyring is None:
-        detail = "the passphrase is wrong" if passphrase else "no passphrase is given"
+        detail = "the passphrase is wrong" if passphrase else "no passphrase was specified"
         raise reasons.snapshot_file_locked(file=store.location, detail=detail)
     return keyring
 
 
 def _read_single_manifest(store: FileStore, repository: Repository) -> Manifest:
-    """Return the one manifest of a file, after checking that the file has exactly the objects of this snapshot."""
+    """Return the file's only manifest, after checking that the file contains exactly that snapshot's objects."""
     snapshot_ids = repository.list_snapshot_ids()
     if len(snapshot_ids) != 1:
-        raise store.build_damage_error(f"it has {len(snapshot_ids)} snapshots instead of one")
+        raise store.build_damage_error(f"it contains {len(snapshot_ids)} snapshots instead of one")
     manifest = repository.read_manifest(snapshot_ids.pop())
-    # A restore would create them. The author of a file chooses its passphrase, so encryption proves nothing.
+    # A restore would create these. Encryption does not make them trustworthy, as the author chooses the passphrase.
     if manifest.user_table or manifest.policies is not None or manifest.repositories:
-        raise store.build_damage_error("it has users, policies or repositories, which no snapshot file has")
+        raise store.build_damage_error("it contains users, policies or repositories, which snapshot files never do")
     names = [storage.FORMAT, storage.format_manifest_name(manifest.snapshot_id), *list_snapshot_objects(manifest)]
     if repository.encrypted:
         names.append(repository.encrypted.keyring.slot)
     if set(map(repository.objects.to_stored_name, names)) != {info.name for info in store.list_objects("")}:
-        raise store.build_damage_error("it has other objects than its manifest lists")
+        raise store.build_damage_error("its objects do not match its manifest")
     return manifest

@@ -1,7 +1,11 @@
-"""Turns `latest`, or a recovery target such as a time, into a snapshot and a position. It reads no records.
+"""Resolves what a user asks to restore (`latest`, a time, a position, a statement or `end`) to a recovery point.
 
-A command resolves its target once, and gives the result to all nodes and attempts. See
-docs/decisions/0125-a-target-becomes-one-position.md. archive/lineage_rule.py decides whose history is read.
+The result is a base snapshot and a log position; the snapshot's records are not read. A command resolves its target
+once, and passes the result to every node and every retry (docs/decisions/0125-a-target-becomes-one-position.md).
+
+A repository may contain several timelines, each an unbroken sequence of changes from one cluster. Restoring a
+cluster, promoting a standby (a "takeover") or rolling back the nodes' disks starts a new timeline.
+archive/lineage_rule.py decides which timelines are searched. An ambiguous target is an error, never a guess.
 """
 
 from __future__ import annotations
@@ -9,8 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, UnknownSnapshot
@@ -21,8 +24,9 @@ from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
 from quiesce_core.repository.archive.history import StatementFilter, find_statements, list_statements, scan_changes
-from quiesce_core.repository.archive.lineage_rule import MAX_IDLE_S, LineageRule, is_cluster_named
+from quiesce_core.repository.archive.lineage_rule import MAX_IDLE_S, LineageRule, is_cluster_selected_by_id
 from quiesce_core.repository.archive.window import (
+    Period,
     RecoveryRange,
     RecoveryWindow,
     Timeline,
@@ -42,10 +46,30 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_sna
 _MAX_NAMED_STATEMENTS = 5
 
 
+class _SearchScope(NamedTuple):
+    """The timelines in which a target is looked up, newest first, and the lineage that they follow, if any."""
+
+    rule: LineageRule
+    timelines: list[Timeline]
+    lineage: Lineage | None
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the newest timeline belongs to the calling cluster itself, and not to an ancestor."""
+        return self.lineage is not None and is_timeline_of(self.timelines[0].id, self.lineage.cluster_id)
+
+
+class _Boundary(NamedTuple):
+    """A point at the edge of a restorable range, which an error can suggest as an alternative target."""
+
+    time_ms: int
+    position: ChangePosition
+
+
 def find_point(
     repository: Repository, snapshot_id: str, source_cluster: str, target: RecoveryTarget | None, **options: Any
 ) -> tuple[Manifest, ResolvedTarget | None]:
-    """Return the snapshot of a recovery point, and what its target means, if it has one.
+    """Return the base snapshot of a recovery point, and the resolved target (None if there is no `target`).
 
     `resolve_target` describes the options and the errors.
     """
@@ -58,46 +82,58 @@ def find_point(
 def find_snapshot(
     repository: Repository, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
 ) -> Manifest:
-    """Return the manifest of a snapshot.
+    """Return the manifest of the snapshot that a user asked for, by id or as `latest`.
 
     Args:
-        repository: has the snapshots.
-        snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-        source_cluster: the name of the snapshot's cluster, its id, or the beginning of that id.
-        lineage: without `source_cluster`, `latest` means this cluster, or else its nearest ancestor with a snapshot.
+        repository: the repository to search.
+        snapshot_id: an id, or `latest` for the newest snapshot that contains all databases of a cluster.
+        source_cluster: restricts the search to a cluster, by name, id or id prefix.
+        lineage: the calling cluster. Without `source_cluster`, `latest` refers to this cluster, or else to its
+            nearest ancestor that has a snapshot.
 
     Raises:
         UnknownSnapshot: there is no such snapshot.
         SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
-        DamagedObject: the manifest is damaged. With `latest`, a manifest that may be newer is.
+        DamagedObject: the manifest is damaged or, for `latest`, a manifest that may be newer is damaged.
     """
-    if snapshot_id != LATEST:
-        manifest = repository.read_manifest(snapshot_id)
-        if not select_cluster_snapshots([manifest], source_cluster):
-            raise UnknownSnapshot(
-                snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location
-            )
-        return manifest
+    if snapshot_id == LATEST:
+        return _find_latest(repository, source_cluster, lineage)
+    manifest = repository.read_manifest(snapshot_id)
+    if not select_cluster_snapshots([manifest], source_cluster):
+        raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location)
+    return manifest
+
+
+def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:
+    """Return the newest complete snapshot of `source_cluster`, or by default of the nearest cluster in `lineage`.
+
+    Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
+    cluster, unless the user selected the replaced cluster by id.
+    """
     window = compute_window(repository)
     rule = LineageRule(window)
     manifests = window.manifests
-    is_named = is_cluster_named(manifests, source_cluster)
-    own = [entry for entry in manifests if lineage and entry.complete and lineage.includes(entry)]
-    if lineage and own and not source_cluster:
-        manifests = own
-        source_cluster = build_id_selector(min({entry.cluster_id for entry in own}, key=lineage.cluster_ids.index))
-    elif not is_named:
-        # If no snapshot remains, the check below names the successor.
-        manifests = [entry for entry in manifests if not rule.is_after_takeover(entry)] or manifests
-    # Ids begin with the time, so an old manifest cannot matter.
-    complete_ids = (
-        entry.snapshot_id for entry in select_cluster_snapshots(manifests, source_cluster) if entry.complete
-    )
-    if (damaged_id := max(window.damaged_manifests, default="")) > max(complete_ids, default=""):
-        raise window.damaged_manifests[damaged_id]
+    is_selected_by_id = is_cluster_selected_by_id(manifests, source_cluster)
+    in_lineage = [manifest for manifest in manifests if lineage and manifest.complete and lineage.includes(manifest)]
+    if lineage and in_lineage and not source_cluster:
+        manifests = in_lineage
+        nearest_cluster_id = min({manifest.cluster_id for manifest in in_lineage}, key=lineage.cluster_ids.index)
+        source_cluster = build_id_selector(nearest_cluster_id)
+    elif not is_selected_by_id:
+        before_takeover = [manifest for manifest in manifests if not rule.is_after_takeover(manifest)]
+        # If there are none, keep all snapshots, so that the final check raises an error that mentions the successor.
+        manifests = before_takeover or manifests
+
+    # Snapshot ids start with a timestamp, so even an unreadable manifest can be recognized as newer or older.
+    candidates = select_cluster_snapshots(manifests, source_cluster)
+    newest_id = max((manifest.snapshot_id for manifest in candidates if manifest.complete), default="")
+    newest_damaged_id = max(window.damaged_manifests, default="")
+    if newest_damaged_id > newest_id:
+        raise window.damaged_manifests[newest_damaged_id]
+
     latest = find_latest_snapshot(manifests, source_cluster, repository.location)
     newest_timeline = rule.select_timelines(source_cluster)[0]
-    if not is_named and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
+    if not is_selected_by_id and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
         raise rule.build_choice_error([newest_timeline])
     return latest
 
@@ -113,160 +149,217 @@ def resolve_target(
     live_log: tuple[str, ChangeLogStatus] | None = None,
     on_wait: Callable[[str], None] | None = None,
 ) -> ResolvedTarget:
-    """Return the snapshot and the position that a target means. `RecoveryPoint` reads that state.
+    """Resolve a recovery target to a base snapshot and a log position, which `RecoveryPoint` can then read.
 
     Args:
-        repository: has the snapshots and the archives.
-        target: the target.
-        snapshot_id: the snapshot to begin with. `latest`: the newest undamaged one before the target.
-        source_cluster: selects clusters, as in `find_snapshot`. An id also selects what a replaced cluster wrote later.
-        lineage: without `source_cluster`, this cluster is meant, or else its ancestors.
-        database: only its statements count, for the target and for warnings. Empty: those of all databases.
-        live_log: the timeline and the change log of a running cluster. They tell that it was idle after its last file.
-        on_wait: if given, a recent time waits for the next file of an idle cluster. It gets a message for the user.
+        repository: contains the snapshots and the archives.
+        target: a time, a position, the moment before a statement, or the end of the archive.
+        snapshot_id: the base snapshot. `latest` selects the newest intact snapshot before the target.
+        source_cluster: a cluster name or id. An id also gives access to what the cluster wrote after it was replaced.
+        lineage: the calling cluster and its ancestors, which are searched if there is no `source_cluster`.
+        database: if set, only this database's statements are considered, for the target and for warnings.
+        live_log: the timeline id and change log status of a running cluster. They can prove that it has been idle
+            since its last change file, so that a later time resolves to the end of the archive.
+        on_wait: if set, a time just past the end of the archive waits for the next change file. The callback
+            receives a message for the user.
 
     Raises:
-        OutsideRecoveryWindow: the target cannot be restored. The error names the nearest points that can.
-        SeveralClusters: the repository has several timelines, and the arguments choose none of them.
+        OutsideRecoveryWindow: the target cannot be restored. The error suggests the nearest points that can.
+        SeveralClusters: the repository contains several timelines, and the arguments do not select one.
         UnknownSnapshot, DamagedObject, RepositoryUnusable: there is no snapshot, or something cannot be read.
         InvalidRequest: the target is empty.
     """
     kind = target.WhichOneof("kind")
     if kind is None or (kind == "end" and not target.end):
-        raise InvalidRequest(detail="the target has no time, position, statement or end")
+        raise InvalidRequest(detail="the target must specify a time, a position, a statement or `end`")
     if source_cluster:
         lineage = None
+
+    # Step 1: decide which timelines to search.
     if snapshot_id == LATEST:
-        rule = LineageRule(compute_window(repository))
-        timelines = [timeline for timeline in rule.list_history(lineage) if timeline.snapshots] if lineage else []
-        if not timelines:
-            lineage = None
-            timelines = rule.select_timelines(source_cluster)
+        scope = _select_cluster_scope(repository, source_cluster, lineage)
     else:
-        snapshot = find_snapshot(repository, snapshot_id, source_cluster)
-        if not snapshot.complete:
-            raise UnknownSnapshot(snapshot_id="of all databases", repository=repository.location)
+        snapshot = _find_complete_snapshot(repository, snapshot_id, source_cluster)
         if kind == "position":
-            # The caller has resolved its target before. The reader notices if changes are missing.
+            # A snapshot and a position are an already resolved target. The reader detects any missing changes.
             archive = Archive(repository, snapshot.timeline_id)
             return _describe_point(archive, snapshot, ChangePosition.from_message(target.position))
-        timelines = [_open_snapshot_timeline(repository, snapshot, source_cluster, lineage)]
-        rule = LineageRule(RecoveryWindow(repository, [snapshot], set(), {}, {timelines[0].id: timelines[0]}))
-    newest = timelines[0]
-    is_own = lineage is not None and is_timeline_of(newest.id, lineage.cluster_id)
+        scope = _select_snapshot_scope(repository, snapshot, source_cluster, lineage)
+
+    # Step 2: find the target in those timelines.
+    newest = scope.timelines[0]
     if target.end:
-        point = _resolve_end(rule, newest, target, newest.id if is_own else source_cluster)
-    elif (idle_point := _resolve_idle_time(newest, target.time_ms, live_log)) is not None:
-        return idle_point
+        selector = newest.id if scope.is_own else source_cluster
+        point = _resolve_end(scope.rule, newest, target, selector)
     else:
+        idle_point = _resolve_idle_time(newest, target.time_ms, live_log)
+        if idle_point is not None:
+            return idle_point
         if on_wait is not None and newest.takeover is None:
             _wait_for_time(newest, target.time_ms, on_wait)
-        point = _resolve_in_history(rule, timelines, target, database, is_own=is_own)
+        point = _resolve_in_history(scope, target, database)
+
+    # Step 3: unless the user chose the snapshot, make sure that they cannot have meant a related cluster.
     if snapshot_id == LATEST:
-        _check_choice(rule, point, target, source_cluster, lineage)
+        _check_ancestor_overlap(scope.rule, point, target, source_cluster, scope.lineage)
     return point
+
+
+def _select_cluster_scope(repository: Repository, source_cluster: str, lineage: Lineage | None) -> _SearchScope:
+    """Return the timelines of `lineage` that have snapshots, or else the timelines that `source_cluster` selects."""
+    rule = LineageRule(compute_window(repository))
+    if lineage:
+        timelines = [timeline for timeline in rule.list_history(lineage) if timeline.snapshots]
+        if timelines:
+            return _SearchScope(rule, timelines, lineage)
+    return _SearchScope(rule, rule.select_timelines(source_cluster), lineage=None)
+
+
+def _find_complete_snapshot(repository: Repository, snapshot_id: str, source_cluster: str) -> Manifest:
+    """Return a snapshot that changes can be applied to, which requires that it contains all databases."""
+    snapshot = find_snapshot(repository, snapshot_id, source_cluster)
+    if not snapshot.complete:
+        raise UnknownSnapshot(snapshot_id="of all databases", repository=repository.location)
+    return snapshot
+
+
+def _select_snapshot_scope(
+    repository: Repository, snapshot: Manifest, source_cluster: str, lineage: Lineage | None
+) -> _SearchScope:
+    """Return a scope that consists of one snapshot and the changes after it."""
+    timeline = _open_snapshot_timeline(repository, snapshot, source_cluster, lineage)
+    window = RecoveryWindow(
+        repository, [snapshot], damaged_ids=set(), damaged_manifests={}, timelines={timeline.id: timeline}
+    )
+    return _SearchScope(LineageRule(window), [timeline], lineage)
 
 
 def _open_snapshot_timeline(
     repository: Repository, snapshot: Manifest, source_cluster: str, lineage: Lineage | None
 ) -> Timeline:
-    """Return the history after a snapshot. It counts even if it is damaged: `--without-database` restores the rest."""
+    """Return the timeline after a snapshot, cut off at a takeover unless the user asked for the replaced cluster.
+
+    The snapshot is accepted even if it is damaged, because `--without-database` can still restore the intact parts.
+    """
     timeline = Timeline(Archive(repository, snapshot.timeline_id), [snapshot])
-    if is_cluster_named([snapshot], source_cluster):
+    if is_cluster_selected_by_id([snapshot], source_cluster):
         return timeline
     rule = LineageRule.read_for_cluster(repository, snapshot.cluster_id)
-    # A snapshot from before a takeover belongs to both histories, so only a later one names the replaced cluster.
+    # A snapshot from before the takeover belongs to both histories. Only a later one implies the replaced cluster.
     if rule.is_after_takeover(snapshot, lineage):
         return timeline
     rule.check_markers(snapshot.cluster_id)
     return rule.cut_timeline(timeline, lineage)
 
 
-def _check_choice(
+def _check_ancestor_overlap(
     rule: LineageRule, point: ResolvedTarget, target: RecoveryTarget, source_cluster: str, lineage: Lineage | None
 ) -> None:
-    """Refuse a point, or add a warning to it, if a restored cluster and its ancestor may have run at the same time."""
+    """Guard against choosing the wrong cluster when a restored cluster and its ancestor ran at the same time.
+
+    `lineage` is the calling cluster followed by the clusters that it was restored or promoted from, if known.
+    Without it, this only adds warnings to `point`. With it, this rejects a time target that resolved to writes
+    which an ancestor of the same name made after the restore, because the calling cluster never had them.
+    """
     manifests = rule.window.manifests
-    snapshot = next(entry for entry in reversed(manifests) if entry.cluster_id == point.cluster_id)
+    snapshot = next(manifest for manifest in reversed(manifests) if manifest.cluster_id == point.cluster_id)
     if lineage is None:
-        if not is_cluster_named(manifests, source_cluster):
+        if not is_cluster_selected_by_id(manifests, source_cluster):
             point.warnings.extend(rule.describe_idle_ancestors(snapshot))
         return
-    number = lineage.cluster_ids.index(point.cluster_id)
-    if number == 0:
-        return
-    ancestor = lineage.ancestors[number - 1]
+
+    generation = lineage.cluster_ids.index(point.cluster_id)
+    if generation == 0:
+        return  # the point belongs to the calling cluster itself
+    ancestor = lineage.ancestors[generation - 1]
     if ancestor.takeover is not None or point.position.index <= ancestor.index:
-        return
+        return  # the point is in the part of the ancestor's log that its descendant inherited
+
     rule.check_markers(ancestor.cluster_id)
-    rival_ids = {entry.cluster_id for entry in manifests if entry.cluster_name == snapshot.cluster_name}
-    rival_ids.intersection_update(lineage.cluster_ids[:number])
-    if target.time_ms and rival_ids and 0 < ancestor.end_index < point.position.index:
+    same_name_ids = {manifest.cluster_id for manifest in manifests if manifest.cluster_name == snapshot.cluster_name}
+    descendant_ids = same_name_ids.intersection(lineage.cluster_ids[:generation])
+    was_written_after_restore = 0 < ancestor.end_index < point.position.index
+    if target.time_ms and descendant_ids and was_written_after_restore:
         detail = (
-            f"it is outside the recovery window of cluster {min(rival_ids)}. Its ancestor continued after the restore. "
-            f"For the state of the ancestor, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
+            f"it is outside the recovery window of cluster {min(descendant_ids)}. Its ancestor kept running after the "
+            f"restore. To read the ancestor's data, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
         )
         raise _build_window_error(rule.window.repository, target, detail)
 
 
-def _resolve_in_history(
-    rule: LineageRule, timelines: Sequence[Timeline], target: RecoveryTarget, database: str, *, is_own: bool
-) -> ResolvedTarget:
-    """Return the point of a time, a position or a statement. With `is_own`, the first timeline that has it wins."""
-    window = rule.window
-    repository = window.repository
+def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: str) -> ResolvedTarget:
+    """Resolve a time, position or statement in the timelines of `scope`, and fail unless exactly one matches.
+
+    When a cluster searches its own history for a time or a position, the newest matching timeline wins.
+    """
+    window = scope.rule.window
     kind = target.WhichOneof("kind")
+    # Statements are exempt, because a writer can copy the id of a statement in an ancestor.
+    first_match_wins = scope.is_own and kind != "before_statement"
     matches: dict[Timeline, ResolvedTarget] = {}
-    for timeline in timelines:
-        # A writer can copy the id of an ancestor's statement, so the own cluster must not win then.
-        is_decided = is_own and matches and kind != "before_statement"
-        if not is_decided and (point := _resolve_in_timeline(timeline, target, database)) is not None:
-            matches[timeline] = point
-    if not matches and kind == "before_statement":
-        scope = f" in database `{database}`" if database else ""
-        detail = f"the archive has no statement with this id{scope}. A new statement needs a few seconds to get there"
-        raise _build_window_error(repository, target, detail)
+    for timeline in scope.timelines:
+        candidate = _resolve_in_timeline(timeline, target, database)
+        if candidate is not None:
+            matches[timeline] = candidate
+            if first_match_wins:
+                break
+
     if not matches:
-        raise _build_window_error(repository, target, _describe_nearest(timelines, target))
-    (timeline, point), *others = matches.items()
-    # A cluster that was set back has used the positions of its earlier timeline again.
-    if others or (kind == "position" and len(window.list_timelines(point.cluster_id)) > 1 and window.is_left(timeline)):
-        raise rule.build_choice_error(timelines, {match: point.snapshot_id for match, point in matches.items()})
+        if kind == "before_statement":
+            where = f" in database `{database}`" if database else ""
+            detail = f"the archive contains no statement with this id{where}. New statements appear after a few seconds"
+        else:
+            detail = _describe_nearest(scope.timelines, target)
+        raise _build_window_error(window.repository, target, detail)
+
+    timeline, point = next(iter(matches.items()))
+    # A cluster that was rolled back reuses the positions of its abandoned timeline, which makes them ambiguous.
+    may_be_reused_position = (
+        kind == "position" and len(window.list_timelines(point.cluster_id)) > 1 and window.is_abandoned(timeline)
+    )
+    if len(matches) > 1 or may_be_reused_position:
+        base_ids = {match: resolved.snapshot_id for match, resolved in matches.items()}
+        raise scope.rule.build_choice_error(scope.timelines, base_ids)
     point.warnings.extend(_describe_cut_statements(timeline, point, database))
     return point
 
 
 def check_no_later_changes(snapshot: Manifest, end: ResolvedTarget) -> None:
-    """Raise LaterChangesExist if a restore of `latest` would lose changes. `end` is the end after that snapshot."""
+    """Raise LaterChangesExist if restoring only `snapshot` would lose changes. `end` is the resolved `end` target."""
     if ChangePosition.from_message(end.position) > get_snapshot_position(snapshot):
         raise reasons.later_changes_exist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
 
 
 def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, selector: str) -> ResolvedTarget:
-    """Return the newest point. If no change follows the newest snapshot, its position is that of the snapshot."""
+    """Resolve the target `end` to the newest point of a timeline.
+
+    Fail instead of silently returning older data: if a standby took over, if another timeline may be the current
+    one, or if the newest changes are lost. `selector` identifies the cluster that the caller asked for, if any.
+    """
     window = rule.window
     repository = window.repository
     if timeline.takeover is not None:
-        detail = "the promoted standby has no snapshot here yet, or the arguments exclude it"
+        detail = "the promoted standby has no snapshot in this repository yet, or the arguments exclude it"
         raise _build_window_error(repository, target, f"{detail}. {_describe_takeover(timeline, timeline.takeover)}")
-    # To name a cluster means the cluster as it is now, without the timelines that it has left.
-    siblings = window.list_timelines(timeline.snapshots[-1].cluster_id)
-    rivals = [other for other in siblings if not (window.is_left(other) and (selector or not other.snapshots))]
-    if rivals != [timeline] or timeline.list_foreign_snapshots():
-        raise rule.build_choice_error(siblings)
-    if reason := timeline.explain_lost_end() or _explain_hidden_end(window, timeline, selector):
-        for last in timeline.ranges[-1:]:
+    _check_only_timeline(rule, timeline, selector)
+
+    reason = timeline.explain_lost_end() or _explain_hidden_end(window, timeline, selector)
+    if reason:
+        if timeline.ranges:
+            last = timeline.ranges[-1]
             reason += (
-                f". The last good position is of {format_time(last.end_ms)} (`--at {last.end}`): "
+                f". The last good position is from {format_time(last.end_ms)} (`--at {last.end}`). To restore it, run "
                 f"`{format_restore_command(repository, last.snapshot, last.end)}`"
             )
         raise _build_window_error(repository, target, reason)
+
     last = timeline.ranges[-1]
     with (
         timeline.archive.explain_damage(last.snapshot),
         closing(scan_changes(timeline.archive, last.start, last.end)) as changes,
     ):
-        position = last.start if next(changes, None) is None else last.end
+        has_changes_after_snapshot = next(changes, None) is not None
+    position = last.end if has_changes_after_snapshot else last.start
     point = _describe_range_point(timeline, last, position, last.end_ms)
     if last.span is None:
         point.warnings.append(f"the repository has no archived changes after snapshot {point.snapshot_id}")
@@ -275,14 +368,36 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
     return point
 
 
+def _check_only_timeline(rule: LineageRule, timeline: Timeline, selector: str) -> None:
+    """Raise SeveralClusters if the cluster was rolled back, and `end` could also refer to another of its timelines."""
+    siblings = rule.window.list_timelines(timeline.snapshots[-1].cluster_id)
+    if selector:
+        # Selecting a cluster means the cluster as it is now, without the timelines that it has abandoned.
+        candidates = [other for other in siblings if not rule.window.is_abandoned(other)]
+    else:
+        candidates = [other for other in siblings if not rule.window.is_abandoned(other) or other.snapshots]
+    if candidates != [timeline] or timeline.list_foreign_snapshots():
+        raise rule.build_choice_error(siblings)
+
+
 def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: str) -> str:
-    """Return why the repository may have a newer state than a timeline, in objects whose cluster is unknown."""
+    """Explain why the repository may contain data newer than `timeline`, or return an empty string.
+
+    Such data would be in objects that cannot be attributed to a cluster: a snapshot with a damaged manifest, or an
+    archive that has no snapshot.
+    """
     last = timeline.ranges[-1]
-    newest_id = max(last.snapshot.snapshot_id, build_snapshot_id(last.end_ms, -1) if last.span else "")
-    if (damaged_id := max(window.damaged_manifests, default="")) > newest_id:
+    # Snapshot ids sort by time, so turn the end of the archive into an id for the comparison.
+    archive_end_id = build_snapshot_id(last.end_ms, -1) if last.span else ""
+    damaged_id = max(window.damaged_manifests, default="")
+    if damaged_id > max(last.snapshot.snapshot_id, archive_end_id):
         return f"the manifest of snapshot {damaged_id} is damaged, and that snapshot may be newer"
+
+    is_selected_by_id = selector not in ("", last.snapshot.cluster_name)
+    if is_selected_by_id:
+        return ""
     known = window.list_timelines(*Lineage.from_manifest(last.snapshot).cluster_ids, *last.snapshot.unrelated_clusters)
-    for other in window.timelines.values() if selector in ("", last.snapshot.cluster_name) else ():
+    for other in window.timelines.values():
         if other in known or other.snapshots or not other.outline.spans:
             continue
         has_wrong_times = any(candidate.list_clock_gaps(with_downtime=False) for candidate in (timeline, other))
@@ -294,38 +409,52 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
 def _resolve_idle_time(
     timeline: Timeline, time_ms: int, live_log: tuple[str, ChangeLogStatus] | None
 ) -> ResolvedTarget | None:
-    """Return the end of the archive for a later time, if the cluster's change log shows that nothing has happened."""
-    if live_log is None or live_log[0] != timeline.id or timeline.takeover is not None:
+    """Resolve a time past the end of the archive, if the live change log proves that nothing has changed since."""
+    if live_log is None:
         return None
-    change_log = live_log[1]
-    for span in timeline.outline.spans[-1:]:
-        is_idle = (
-            span.until_ms <= time_ms < change_log.time_ms and ChangePosition.from_message(change_log.last) <= span.until
-        )
-        if is_idle and all(gap.end_ms < span.until_ms for gap in timeline.list_clock_gaps(with_downtime=False)):
-            return resolve_position(timeline, span.until, time_ms)
-    return None
+    live_timeline_id, change_log = live_log
+    if live_timeline_id != timeline.id or timeline.takeover is not None or not timeline.outline.spans:
+        return None
+
+    span = timeline.outline.spans[-1]
+    is_between_end_and_now = span.until_ms <= time_ms < change_log.time_ms
+    is_fully_archived = ChangePosition.from_message(change_log.last) <= span.until
+    if not (is_between_end_and_now and is_fully_archived):
+        return None
+    if any(gap.end_ms >= span.until_ms for gap in timeline.list_clock_gaps(with_downtime=False)):
+        return None  # the clocks cannot be trusted at the end of the archive
+    return resolve_position(timeline, span.until, time_ms)
 
 
 def _wait_for_time(timeline: Timeline, time_ms: int, on_wait: Callable[[str], None]) -> None:
-    """Wait until an archive has passed a recent time. In the repository, an idle cluster looks like a lost one."""
+    """If `time_ms` is in the past but not archived yet, poll for new change files and add them to `timeline`.
+
+    From the repository alone, an idle cluster looks the same as a lost one. But even an idle cluster writes a file
+    within MAX_IDLE_S of the previous one, so the wait stops after that time.
+    """
     outline = timeline.outline
     archive = timeline.archive
     end_ms = outline.spans[-1].until_ms if outline.spans else 0
-    if end_ms <= time_ms <= clock_ms() and (wait_s := (end_ms - clock_ms()) / 1000 + MAX_IDLE_S) > 0:
-        on_wait(
-            f"The archive ends at {format_time(end_ms)}. Waiting up to {wait_s:.0f} s for its next file. "
-            "If the cluster is lost, use `--at end`."
-        )
-        deadline_s = time.monotonic() + wait_s
-        while outline.spans[-1].until_ms <= time_ms and time.monotonic() < deadline_s:
-            number = outline.numbers.stop
-            if not (archive.has_file(number) and timeline.add_file(archive.read_file_header(number))):
-                time.sleep(1)
+    if not end_ms <= time_ms <= clock_ms():
+        return
+    wait_s = MAX_IDLE_S - (clock_ms() - end_ms) / 1000
+    if wait_s <= 0:
+        return
+
+    on_wait(
+        f"The archive ends at {format_time(end_ms)}. Waiting up to {wait_s:.0f} s for the next change file. "
+        "If the cluster is lost, use `--at end`."
+    )
+    deadline_s = time.monotonic() + wait_s
+    while outline.spans[-1].until_ms <= time_ms and time.monotonic() < deadline_s:
+        next_number = outline.numbers.stop
+        was_extended = archive.has_file(next_number) and timeline.add_file(archive.read_file_header(next_number))
+        if not was_extended:
+            time.sleep(1)
 
 
 def _resolve_in_timeline(timeline: Timeline, target: RecoveryTarget, database: str) -> ResolvedTarget | None:
-    """Return the point of a time, a position or a statement. None: this timeline cannot restore it."""
+    """Resolve a time, position or statement in one timeline. Return None if the timeline cannot restore it."""
     if target.HasField("position"):
         return resolve_position(timeline, ChangePosition.from_message(target.position))
     if target.HasField("time_ms"):
@@ -342,23 +471,25 @@ def _resolve_in_timeline(timeline: Timeline, target: RecoveryTarget, database: s
 
 
 def _resolve_time(timeline: Timeline, time_ms: int) -> ResolvedTarget | None:
+    """Resolve a time in one timeline. Return None if it is not covered, or if the clocks were unreliable then."""
     parts = [part for part in timeline.ranges if part.start_ms <= time_ms <= part.end_ms]
     if not any(period.start_ms <= time_ms <= period.end_ms for period in timeline.list_restorable_times(parts)):
         return None
-    # The archive has evidence about the clocks, and a single snapshot has none.
+    # Prefer the newest range with archived changes, because unlike a lone snapshot, the archive records clock jumps.
     part = max(reversed(parts), key=lambda part: part.span is not None)
     jumps = [jump for span in timeline.outline.spans for jump in span.clock_jumps]
     if part.span is None and any(jump.after_ms <= time_ms < jump.before_ms for jump in jumps):
-        # The clocks showed this time twice, and the snapshot may be from when they were behind.
+        # The clocks passed this time twice, and the snapshot may date from when they were behind.
         return None
     point = _describe_range_point(timeline, part, _find_position(timeline.archive, part, time_ms), time_ms)
     if any(jump.is_certain for jump in jumps):
-        point.warnings.append("the clocks of the nodes jumped within this archive. The time is as they showed it")
+        point.warnings.append("the node clocks jumped within this archive, so its timestamps may differ from real time")
     return point
 
 
 def _find_position(archive: Archive, part: RecoveryRange, time_ms: int) -> ChangePosition:
-    # If the cluster was idle, the archive may begin with a later time than its first snapshot.
+    """Return the position at a time, clamped to the range `part`."""
+    # If the cluster was idle, the archive may start later than its first snapshot.
     if part.span is None or time_ms < part.span.after_ms:
         return part.start
     if time_ms >= part.span.until_ms:
@@ -376,6 +507,7 @@ def resolve_position(timeline: Timeline, position: ChangePosition, time_ms: int 
 def _describe_range_point(
     timeline: Timeline, part: RecoveryRange, position: ChangePosition, time_ms: int
 ) -> ResolvedTarget:
+    """Like `_describe_point`, but also record the previous snapshot that can reach the position, as a fallback."""
     point = _describe_point(timeline.archive, part.snapshot, position, time_ms)
     earlier = [other.snapshot.snapshot_id for other in timeline.list_joined_ranges(part) if other.start < part.start]
     point.fallback_snapshot_id = earlier[-1] if earlier else ""
@@ -383,35 +515,34 @@ def _describe_range_point(
 
 
 def _describe_point(archive: Archive, base: Manifest, position: ChangePosition, time_ms: int = 0) -> ResolvedTarget:
-    """Return a point. Without a time, it gets that of its last change."""
+    """Build the resolved target for a position. If `time_ms` is 0, look up the time of the last change up to it."""
     if position < get_snapshot_position(base):
-        raise InvalidRequest(detail=f"snapshot {base.snapshot_id} is from after log position {position}")
+        raise InvalidRequest(detail=f"snapshot {base.snapshot_id} was taken after log position {position}")
     if not time_ms:
         time_ms = base.log_position.time_ms
         with archive.explain_damage(base):
             for number in archive.find_files(max(position.previous(), get_snapshot_position(base)), position):
                 file = archive.read_file(number)
-                changes = archive.decode_changes(file)
-                times = (
-                    change.time_ms for change in changes if ChangePosition.from_message(change.position) <= position
-                )
-                time_ms = max(time_ms, file.header.span.after_ms, *times)
+                time_ms = max(time_ms, file.header.span.after_ms)
+                for change in archive.decode_changes(file):
+                    if ChangePosition.from_message(change.position) <= position:
+                        time_ms = max(time_ms, change.time_ms)
     return ResolvedTarget(
         snapshot_id=base.snapshot_id, cluster_id=base.cluster_id, position=position.to_message(), time_ms=time_ms
     )
 
 
 def _describe_cut_statements(timeline: Timeline, point: ResolvedTarget, database: str) -> list[str]:
-    """Return a warning for each statement that has written both before and after a point."""
+    """Return a warning for each statement that wrote both before and after a point, and so is only partly included."""
     position = ChangePosition.from_message(point.position)
     selection = StatementFilter(database=database, since_ms=point.time_ms, until_ms=point.time_ms)
     try:
         statements = list_statements(timeline, selection, _MAX_NAMED_STATEMENTS)
     except DamagedObject as damage:
-        return [f"the point may be inside a statement: object {damage.fields['object']} near it is damaged"]
+        return [f"the point may be inside a statement. This cannot be checked, as {damage.fields['object']} is damaged"]
     return [
         f"the point is inside statement {format_statement_id(statement.statement_id)} of database "
-        f"`{statement.database}`, and has only some of its writes. For the state without them, use "
+        f"`{statement.database}`, and includes only some of its writes. To exclude the whole statement, use "
         f"`--before {format_statement_id(statement.statement_id)}`"
         for statement in statements
         if statement.first <= position < statement.last
@@ -419,57 +550,83 @@ def _describe_cut_statements(timeline: Timeline, point: ResolvedTarget, database
 
 
 def _describe_nearest(timelines: Sequence[Timeline], target: RecoveryTarget) -> str:
-    """Return why a target is in no range, and the options that choose the nearest points."""
+    """Build the error detail for a time or position that cannot be restored: why, and the nearest points that can."""
+    # Only one of these two is set. The other is zero.
     position = ChangePosition.from_message(target.position)
     time_ms = target.time_ms
-    reason = "no changes are archived. To turn that on, see `--continuous` in `quiesce policies update --help`"
+
+    sentences = [_explain_unrestorable(timelines, position, time_ms)]
+    looks_like_unix_time = abs(position.log_index * 1000 - clock_ms()) < 365 * DAY_MS
+    if looks_like_unix_time:
+        sentences.append(f"If the number is a Unix time, write `@{position}`")
+
+    boundaries = {boundary for timeline in timelines for boundary in _list_boundaries(timeline, time_ms)}
+    if time_ms:
+        earlier = {boundary for boundary in boundaries if boundary.time_ms <= time_ms}
+    else:
+        earlier = {boundary for boundary in boundaries if boundary.position < position}
+    later = boundaries - earlier
+    if earlier:
+        sentences.append(f"The nearest point before it is {_format_boundary(max(earlier))}")
+    if later:
+        sentences.append(f"The nearest point after it is {_format_boundary(min(later))}")
+
+    for timeline in timelines:
+        takeover = timeline.takeover
+        if takeover and (time_ms >= takeover.time_ms or position > takeover.position):
+            sentences.append(_describe_takeover(timeline, takeover))
+            break
+    return ". ".join(sentences)
+
+
+def _explain_unrestorable(timelines: Sequence[Timeline], position: ChangePosition, time_ms: int) -> str:
+    """Return why a position, or a time if `time_ms` is set, cannot be restored. A gap overrides the generic reason."""
     if any(timeline.outline.spans for timeline in timelines):
         reason = "it is outside the recovery window (see `quiesce status --help`)"
-    points: list[tuple[int, ChangePosition]] = []
+    else:
+        reason = "no changes are archived. To enable archiving, see `--continuous` in `quiesce policies update --help`"
+
     for timeline in timelines:
-        points += (end for part in timeline.ranges for end in ((part.start_ms, part.start), (part.end_ms, part.end)))
         for span, gap in zip(timeline.outline.gaps, timeline.list_gaps(), strict=True):
             if gap.start_ms <= time_ms <= gap.end_ms or span.after < position <= span.until:
                 reason = (
                     f"the archive has a gap from {format_time(gap.start_ms)} to {format_time(gap.end_ms)} ({gap.gap})"
                 )
-        clock_gaps = timeline.list_clock_gaps() if time_ms else []
-        for gap in clock_gaps:
-            if gap.start_ms <= time_ms <= gap.end_ms:
-                reason = (
-                    f"from {format_time(gap.start_ms)} to {format_time(gap.end_ms)} {gap.gap}. Give a position, or use "
-                    "`--before` with a statement (see `quiesce history --help`)"
-                )
-                points += (
-                    (edge_ms, _find_position(timeline.archive, part, edge_ms))
-                    for edge_ms in (gap.start_ms, gap.end_ms)
-                    for part in timeline.ranges
-                    if part.start_ms <= edge_ms <= part.end_ms
-                )
-    if abs(position.log_index * 1000 - clock_ms()) < 365 * DAY_MS:
-        reason += f". If the number is a Unix time, write `@{position}`"
-    earlier = [point for point in points if (point[0] <= time_ms if time_ms else point[1] < position)]
-    nearest = (
-        f"The nearest point {side} it is {format_exact_time(point[0])} (`--at {point[1]}`)"
-        for side, point in (
-            ("before", max(earlier, default=None)),
-            ("after", min({*points} - {*earlier}, default=None)),
-        )
-        if point is not None
-    )
-    takeovers = (
-        _describe_takeover(timeline, takeover)
-        for timeline in timelines
-        if (takeover := timeline.takeover) and (time_ms >= takeover.time_ms or position > takeover.position)
-    )
-    return ". ".join((reason, *nearest, *islice(takeovers, 1)))
+        for gap in _list_clock_gaps_at(timeline, time_ms):
+            reason = (
+                f"from {format_time(gap.start_ms)} to {format_time(gap.end_ms)} {gap.gap}. Specify a log position, or "
+                "use `--before` with a statement (see `quiesce history --help`)"
+            )
+    return reason
+
+
+def _list_boundaries(timeline: Timeline, time_ms: int) -> list[_Boundary]:
+    """Return both ends of each restorable range, and of each period of unreliable clocks around `time_ms`."""
+    boundaries = []
+    for part in timeline.ranges:
+        boundaries += [_Boundary(part.start_ms, part.start), _Boundary(part.end_ms, part.end)]
+    for gap in _list_clock_gaps_at(timeline, time_ms):
+        for edge_ms in (gap.start_ms, gap.end_ms):
+            parts = [part for part in timeline.ranges if part.start_ms <= edge_ms <= part.end_ms]
+            boundaries += [_Boundary(edge_ms, _find_position(timeline.archive, part, edge_ms)) for part in parts]
+    return boundaries
+
+
+def _list_clock_gaps_at(timeline: Timeline, time_ms: int) -> list[Period]:
+    if not time_ms:
+        return []
+    return [gap for gap in timeline.list_clock_gaps() if gap.start_ms <= time_ms <= gap.end_ms]
+
+
+def _format_boundary(boundary: _Boundary) -> str:
+    return f"{format_exact_time(boundary.time_ms)} (`--at {boundary.position}`)"
 
 
 def _describe_takeover(timeline: Timeline, takeover: Takeover) -> str:
     return (
         f"Cluster {timeline.successor_id} took over from cluster {takeover.cluster_id} at "
-        f"{format_time(takeover.time_ms)} (position {takeover.position}). For a later state of the old primary, which "
-        f"lacks the writes of its successor, use `--source-cluster {build_id_selector(takeover.cluster_id)}`"
+        f"{format_time(takeover.time_ms)} (position {takeover.position}). For a later state of the old primary, "
+        f"without its successor's writes, use `--source-cluster {build_id_selector(takeover.cluster_id)}`"
     )
 
 

@@ -1,7 +1,7 @@
 """The user table of a snapshot: users, roles, and the hashes of passwords and tokens.
 
-Only an encrypted repository gets one. It is an object of its own, so that no manifest, message or log contains a hash.
-Format: docs/formats/snapshot.md, "User table".
+It is stored only in encrypted repositories, and as a separate object, so that the hashes never end up in a
+manifest, message or log. Format: docs/formats/snapshot.md, "User table".
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ _MAGIC = b"QUT\x01"
 def put_user_table(
     repository: Repository, accounts: Iterable[Account], excluded_names: Collection[str] = ()
 ) -> UserTableSummary | None:
-    """Store the accounts, and return the entry for the manifest. A plain repository gets nothing: return None.
+    """Store the accounts as a user table, and return its manifest entry, or None if the repository is unencrypted.
 
-    If the name of the object is in `excluded_names`, it gets another name.
+    The table is named after its digest. If that name is in `excluded_names`, a nonce is added to change it.
 
     Raises:
-        SnapshotTooLarge: readers would refuse the object.
+        SnapshotTooLarge: the table exceeds the size that readers accept.
         RepositoryFull, RepositoryUnusable: it could not be written.
     """
     if not repository.encrypted:
@@ -41,7 +41,7 @@ def put_user_table(
         digest = compute_digest(data).hex()
         if storage.format_user_table_name(digest) not in excluded_names:
             break
-        # Not random, so that the next snapshots find the same name.
+        # The nonce is deterministic, so that later snapshots arrive at the same name and share the object.
         table.nonce = bytes.fromhex(digest)
     if len(data) > MAX_USER_TABLE_BYTES:
         raise reasons.snapshot_too_large(object="user table", size=len(data), limit=MAX_USER_TABLE_BYTES)
@@ -57,7 +57,7 @@ def read_user_table(repository: Repository, manifest: SnapshotContent) -> list[A
     """Return the accounts of a snapshot, sorted by name. The list is empty if the snapshot has no user table.
 
     Raises:
-        DamagedObject: the user table is missing or was changed.
+        DamagedObject: the user table is missing or corrupt.
     """
     summary = manifest.user_table
     if summary is None:
@@ -75,13 +75,14 @@ def read_user_table(repository: Repository, manifest: SnapshotContent) -> list[A
 def read_changed_accounts(
     repository: Repository, manifest: Manifest, last_changes: Collection[AccountChange]
 ) -> tuple[list[Account], Manifest]:
-    """Return the accounts of a snapshot after the last change of each user, and a manifest that counts them.
+    """Apply each user's latest change to a snapshot's accounts. Return them, and a manifest with updated counts.
 
-    A change that has come through a plain repository lacks its secret. That user is left out and named in the manifest,
-    because the change may have been a revocation. Without a user table, no user is returned.
+    `change.secret` holds the new account, but is missing if the change passed through an unencrypted repository.
+    Such a user is dropped and listed in `lost_users`, because the change may have been a revocation. If the
+    snapshot has no user table, no accounts are returned.
 
     Raises:
-        DamagedObject: the user table is missing or was changed.
+        DamagedObject: the user table is missing or corrupt.
     """
     accounts = read_user_table(repository, manifest)
     if manifest.user_table is None or not last_changes:

@@ -1,6 +1,6 @@
-"""Where the objects of a repository are kept: a directory, a bucket, or one file.
+"""The storage backends of a repository: a directory, a bucket, or a single file.
 
-`ObjectStore` in storage.py is the interface of all three. format_file.py opens a store by its address.
-link.py and retries.py apply the one policy for slow links and outages. No caller needs its own.
-Nothing here knows keys or snapshots.
+All three implement `ObjectStore` in storage.py. format_file.py opens the right store for an address. link.py and
+retries.py handle slow links and outages, so callers need no retry logic of their own. This layer is independent of
+encryption keys and snapshots.
 """

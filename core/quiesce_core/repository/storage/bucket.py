@@ -1,9 +1,9 @@
-"""Keeps the objects of a repository in a bucket of S3, Azure Blob Storage or Google Cloud Storage.
+"""The object store for S3, Azure Blob Storage and Google Cloud Storage.
 
-An object is created by one request that fails if the name is taken. These servers answer a request only after the
-object is durable.
+Each object is created with a single conditional request, which fails if the name already exists. These services
+acknowledge a write only once it is durable.
 
-Each request outlasts an outage: see retries.py. Downloads and listings continue where they were interrupted.
+Requests are retried during an outage (see retries.py). Downloads and listings resume where they were interrupted.
 """
 
 from __future__ import annotations
@@ -57,22 +57,23 @@ from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 if TYPE_CHECKING:
     from obstore import GetOptions
 
-# A download that breaks loses the chunk that it was reading. Small chunks would cost processor time on a fast link.
+# An interrupted download loses its current chunk, but small chunks waste CPU time on a fast link. So each chunk
+# holds about _CHUNK_S seconds of data at the measured rate.
 _MIN_CHUNK_BYTES = 16 << 10
 _CHUNK_S = 0.1
-# Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
+# Object metadata with a random id per upload, so that a writer can recognise its own object after a lost response.
 _WRITER_ATTRIBUTE = "writer"
 _PROBE_NAME = "probe"
 _ANY_PROBE_NAME = re.compile(rf"{_PROBE_NAME}(-[0-9a-f]+)?")
-# Objects in these storage classes can be read only after they are thawed, and then only for some days.
+# Objects in these storage classes must be thawed before they can be read, and stay readable for only a few days.
 _ARCHIVE_CLASSES = frozenset(("GLACIER", "DEEP_ARCHIVE"))
-# Intelligent-Tiering can archive an object after 90 days without access. A listing does not show that.
+# Intelligent-Tiering can archive an object after 90 days without access, which listings do not show.
 MIN_TIERING_ARCHIVE_AGE = timedelta(days=89)
 _AZURE_TIER_SAMPLES = 8
 
 
 class BucketStore:
-    """The storage below a prefix of a bucket. Many processes and threads may use it at the same time."""
+    """An `ObjectStore` under a bucket prefix. It is safe for concurrent use by threads and processes."""
 
     def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
         self._connection = BucketConnection(bucket, retry_limit)
@@ -80,7 +81,7 @@ class BucketStore:
         self.location = self._connection.location
 
     def to_stored_name(self, name: str) -> str:
-        """Return the name."""
+        """Return the name unchanged."""
         return name
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
@@ -93,11 +94,15 @@ class BucketStore:
         return is_created
 
     def replace(self, name: str, data: bytes) -> None:
-        """Store an object in the place of a damaged one."""
+        """Store an object, overwriting a damaged one."""
         self._upload(f"writing {name}", name, data, "overwrite")
 
     def _upload(self, operation: str, name: str, data: bytes, mode: Literal["create", "overwrite"]) -> bool:
-        """Store an object. Return False if it was to be created, and another writer has the name."""
+        """Upload an object with retries. Return False if `mode` is "create" and another writer created it first.
+
+        An attempt can succeed on the server even though it appears to fail. The object is therefore tagged with a
+        random writer id, by which later attempts distinguish our own object from another writer's.
+        """
         writer_id = secrets.token_hex(8)
         retrier = self._connection.create_retrier(operation)
         deadline = UploadDeadline(self._link, len(data))
@@ -106,15 +111,17 @@ class BucketStore:
             obstore.put(store, name, data, mode=mode, use_multipart=False, attributes={_WRITER_ATTRIBUTE: writer_id})
 
         def find_outcome() -> bool | None:
-            """Return the result of the upload if the stored object decides it."""
+            """Infer the upload's result from the stored object. None means that it still has to be uploaded."""
             stored_writer_id = self._read_writer_id(operation, name)
             if stored_writer_id == writer_id:
                 return True
-            return False if stored_writer_id is not None and mode == "create" else None
+            if stored_writer_id is not None and mode == "create":
+                return False
+            return None
 
         def attempt_upload(ticket: Ticket) -> bool:
-            # Perhaps only the answer was lost. This short request also shows that an outage has ended, before an upload
-            # begins that may hang until a distant deadline.
+            # Check first whether only the response was lost. This quick request also confirms that the outage is
+            # over, before we start an upload that could hang until its much longer deadline.
             if retrier.is_retry and (outcome := find_outcome()) is not None:
                 return outcome
             try:
@@ -123,11 +130,11 @@ class BucketStore:
             except RepositoryUnusable as error:
                 if not isinstance(error.__cause__, AlreadyExistsError | PreconditionError):
                     raise
-                # The object may be that of an earlier attempt, which has arrived late.
+                # The conflicting object may come from one of our earlier attempts that arrived late.
                 if (outcome := find_outcome()) is not None:
                     return outcome
-                # S3 also reports a conflict if a deletion crosses the write.
-                problem = "the server answers 409 or 412, a conflict with another request. Check its state"
+                # S3 also reports a conflict if a deletion races with the write.
+                problem = "the server reported a conflict with another request (409 or 412). Check the server's health"
                 raise TransientFailure(problem) from error.__cause__
             return True
 
@@ -135,11 +142,11 @@ class BucketStore:
             with self._link.uploads.join_queue(len(data)) as ticket:
                 return retrier.run(lambda: attempt_upload(ticket))
         except FileNotFoundError:
-            detail = f"{operation}: the server answers 404. Check the endpoint and the bucket in the address"
+            detail = f"{operation}: the server returned 404. Check the endpoint and the bucket in the address"
             raise RepositoryUnusable(repository=self.location, detail=detail) from None
 
     def _read_writer_id(self, operation: str, name: str) -> str | None:
-        """Make one attempt to read the writer of an object. Return "" if it is unknown, or None without an object."""
+        """Read an object's writer id, without retries. Return "" if it has none, or None if the object is missing."""
         try:
             response = self._connection.call_store_once(
                 operation, lambda store: obstore.get(store, name, options={"head": True})
@@ -153,7 +160,7 @@ class BucketStore:
         return self._download(name, None, limit)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object. It is shorter if the object ends earlier."""
+        """Return a byte range of an object, truncated at the end of the object."""
         if length <= 0:
             return b""
         try:
@@ -164,7 +171,11 @@ class BucketStore:
             raise
 
     def _download(self, name: str, offset: int | None, length: int) -> bytes:
-        """Return up to `length` bytes from `offset`, or for None the whole object. A retry continues where it broke."""
+        """Download up to `length` bytes from `offset`. If `offset` is None, download the whole object.
+
+        For a whole object, `length` is the maximum allowed size. A retry resumes after the chunks already received,
+        unless the object's ETag has changed in the meantime, in which case the download starts over.
+        """
         operation = f"reading {name}"
         retrier = self._connection.create_retrier(operation)
         options = self._build_get_options(name)
@@ -173,20 +184,22 @@ class BucketStore:
         e_tag: str | None = None
 
         def read_remainder(store: StoreClient) -> None:
+            """Request the bytes that are still missing, and append them to `chunks` as they arrive."""
             nonlocal e_tag
             position = start + sum(map(len, chunks))
             is_partial = offset is not None or position > 0
             range_option: GetOptions = {"range": (position, start + length)} if is_partial else {}
             response = obstore.get(store, name, options=options | range_option)
             if offset is None and (size := response.meta["size"]) > length:
-                detail = f"it is {size} bytes long, more than {length}"
+                detail = f"it is {size} bytes long, but the limit is {length}"
                 raise DamagedObject(object=name, repository=self.location, detail=detail)
             if chunks and response.meta["e_tag"] != e_tag:
                 chunks.clear()
-                raise TransientFailure("the object was replaced while it was read")
+                raise TransientFailure("the object was replaced during the download")
+
             e_tag = response.meta["e_tag"]
             if not e_tag:
-                # Nothing would show that a later part belongs to the same object.
+                # Without an ETag, a resumed download could mix two objects, so read all or nothing.
                 chunks.append(bytes(response.bytes()))
                 return
             remaining_bytes = response.range[1] - response.range[0]
@@ -208,7 +221,7 @@ class BucketStore:
                 if not chunks or get_error_code(error) != "InvalidRange":
                     raise
                 chunks.clear()
-                raise TransientFailure("the object was replaced by a shorter one while it was read") from error
+                raise TransientFailure("the object was replaced by a shorter one during the download") from error
             return b"".join(chunks)
 
         with self._explain_archived_object(name):
@@ -230,7 +243,10 @@ class BucketStore:
             raise
 
     def _check_bucket_exists(self) -> None:
-        """Raise RepositoryUnusable if the bucket is missing. The 404 of HEAD, and of Azure's deletions, has no code."""
+        """Raise RepositoryUnusable if the bucket is missing.
+
+        A 404 from HEAD, or from a deletion in Azure, has no error code to distinguish that from a missing object.
+        """
         bucket_listing.list_objects(self._connection, _PROBE_NAME, 1)
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
@@ -251,19 +267,20 @@ class BucketStore:
             case Provider.AZURE:
                 return self._list_archived_in_azure(prefix)
             case Provider.GOOGLE:
-                return set()  # all its storage classes can be read at once
+                return set()  # all of Google's storage classes are readable immediately
 
     def _list_archived_in_azure(self, prefix: str) -> set[str]:
-        # obstore shows no tier, so only a read can tell. Lifecycle rules go by age, so the oldest object and some of
-        # other ages show whether a request for each object is needed.
+        # obstore does not expose the access tier, so we have to try a read. Lifecycle rules go by age, so first
+        # sample the oldest object and a few younger ones, and probe every object only if a sample is archived.
         names = [info.name for info in sorted(self.list_objects(prefix), key=lambda info: info.modified_ms)]
-        samples = names[:: len(names) // _AZURE_TIER_SAMPLES + 1]
+        step = len(names) // _AZURE_TIER_SAMPLES + 1
+        samples = names[::step]
         if not self._select_names(self._needs_thawing, samples):
             return set()
         return self._select_names(self._needs_thawing, names)
 
     def _select_names(self, is_selected: Callable[[str], bool], names: Sequence[str]) -> set[str]:
-        """Return the names for which a request returns True."""
+        """Filter names in parallel, with a predicate that sends a request."""
         results = run_ahead(is_selected, ((name, 0) for name in names), self.location, parallel=API_THREADS)
         return set(itertools.compress(names, results))
 
@@ -277,7 +294,7 @@ class BucketStore:
         return False
 
     def _list_archived_in_s3(self, prefix: str) -> set[str]:
-        # obstore's listings lack the storage class.
+        # Use botocore, because obstore's listings do not include the storage class.
         key_prefix = self._connection.key_prefix
         archived_names = set[str]()
         tiered_names = list[str]()
@@ -304,7 +321,7 @@ class BucketStore:
             raise
 
     def delete(self, name: str) -> None:
-        """Remove an object durably. It is no error if it does not exist."""
+        """Durably delete an object, if it exists."""
         try:
             self._connection.call_store(f"removing {name}", lambda store: obstore.delete(store, name))
         except FileNotFoundError:
@@ -312,15 +329,18 @@ class BucketStore:
         hit_failpoint(f"repository.{name.partition('/')[0]}.deleted")
 
     def check_initializable(self) -> None:
-        """Raise RepositoryUnusable if there are other objects below the prefix, or if the server overwrites objects."""
+        """Raise RepositoryUnusable if the prefix contains unrelated objects, or conditional writes do not work."""
         names = (info.name for info in bucket_listing.list_objects(self._connection, "", 1_000))
         if not all(name == FORMAT or name.startswith(f"{KEYS}/") or _ANY_PROBE_NAME.fullmatch(name) for name in names):
-            raise RepositoryUnusable(repository=self.location, detail=f"it holds other objects {NOT_A_REPOSITORY_HINT}")
+            raise RepositoryUnusable(
+                repository=self.location, detail=f"it contains other objects {NOT_A_REPOSITORY_HINT}"
+            )
+
         # The name is unique, so that no other process deletes the object between the two writes.
         probe_name = f"{_PROBE_NAME}-{secrets.token_hex(8)}"
         self.put_if_absent(probe_name, b"")
         is_overwritten = self.put_if_absent(probe_name, b"")
-        # Creating a repository needs no right to delete, and an empty object harms nothing.
+        # Creating a repository should not require delete permission, and a leftover empty object is harmless.
         with contextlib.suppress(RepositoryUnusable):
             self.delete(probe_name)
         if is_overwritten:
@@ -334,9 +354,10 @@ class BucketStore:
         """Write an object and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
         name = _PROBE_NAME
         if self._connection.bucket.provider is Provider.GOOGLE:
-            # Google allows one write per second to a name, and all nodes probe at once. 256 names bound the leftovers.
+            # Google allows one write per second to each name, and all nodes probe simultaneously. Choosing from
+            # only 256 names limits the number of leftover probes.
             name += f"-{secrets.token_hex(1)}"
-        self._upload("a trial write failed", name, b"", "overwrite")
+        self._upload("a test write failed", name, b"", "overwrite")
         self.delete(name)
 
     def remove_stale_temp_files(self, now_s: float) -> None:
@@ -352,9 +373,10 @@ class BucketStore:
         except RepositoryUnusable as error:
             if get_error_code(error) != ARCHIVED_CODE:
                 raise
-            detail = f"it is in an archive class. Thaw it with `{self._connection.format_thaw_command(name)}`"
+            thaw_command = self._connection.format_thaw_command(name)
+            detail = f"it is in an archive storage class. Thaw it with `{thaw_command}`"
             if name.partition("/")[0] not in (PACKS, TABLES, SNAPSHOTS, DRILLS, CHANGES, SUMMARIES, ARCHIVE_ENDS):
-                # Keys and markers must not count as damaged: they would be skipped or removed.
+                # Keys and markers must not be reported as damaged, because they would then be skipped or removed.
                 detail = f"reading {name}: {detail}, and remove the lifecycle rule that archives it"
                 raise RepositoryUnusable(repository=self.location, detail=detail) from None
             detail += f". `quiesce repository check {shlex.quote(str(self._connection.bucket))}` lists all such objects"

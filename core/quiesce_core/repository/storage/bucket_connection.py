@@ -1,7 +1,8 @@
-"""Sends the requests to a bucket of any provider, and explains their failures.
+"""Sends requests to a bucket on any provider, and translates their failures into errors that users can act on.
 
-This module decides which failures are transient, and retries.py repeats those requests.
-If the server refuses the credentials, they are read again, and the request is repeated once with the new ones.
+obstore transfers objects, and botocore makes the S3 calls that obstore does not support. This module decides which
+failures are transient, and retries.py retries those requests. If the server rejects the credentials, they are
+reloaded, and the request is retried once if they have changed.
 """
 
 from __future__ import annotations
@@ -39,51 +40,52 @@ StoreClient = S3Store | AzureStore | GCSStore
 # The number of requests that one process sends through botocore at the same time.
 API_THREADS = 8
 _CONNECT_TIMEOUT_S = 5
-# obstore needs a limit for a whole request. Only its `read_timeout` is meant to end one.
+# obstore requires an overall request timeout, but we want only its `read_timeout` to apply.
 _NO_TIMEOUT = timedelta(days=7)
-# obstore has the details of a failure only in its text.
+# obstore exposes the details of a failure only in its error message, so they have to be parsed.
 _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
-# The request got no complete answer. The group is the kind of the failure.
+# Matches if no complete response arrived. The group captures the kind of failure.
 _TRANSPORT_ERROR = re.compile(r"HttpError \{\s*kind: (\w+)")
 _CONNECT_ERROR = re.compile(r"\bConnect,")
-# A server that is overloaded, restarts, or has lost patience with a slow upload.
+# The server is overloaded, is restarting, or timed out waiting for a slow upload.
 _TRANSIENT_STATUSES = frozenset((408, 429, 499, 500, 502, 503, 504, 509, *range(520, 530)))
 _TRANSIENT_CODES = frozenset(("RequestTimeout", "IncompleteBody", "OperationAborted", "SlowDown", "InternalError"))
 _THROTTLING_CODES = frozenset(("SlowDown", "ServerBusy", "TooManyRequests"))
 _TOKEN_FAILURE = re.compile(r"\b(TokenRequest|TokenResponseBody|FederatedTokenFile)\b")
-# Azurite answers a range that starts exactly at the end of an object with no bytes, instead of an error.
+# Azurite returns an empty body instead of an error for a range that starts exactly at the end of an object.
 _EMPTY_RANGE = "Wanted range starting at"
-# The second form is that of a deletion in Azure.
+# The second alternative matches failed deletions in Azure.
 _STATUS = re.compile(r'(?:status code: |code: ")(\d{3})\b')
 _CERTIFICATE_ERROR = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)|verify failed: ([^(]+)")
-# Why a request got no answer: `message: "Connection refused"`, `TunnelUnsuccessful`, `source: TimedOut`.
+# Captures why no response arrived: `message: "Connection refused"`, `TunnelUnsuccessful`, `source: TimedOut`.
 _CONNECTION_ERROR = re.compile(
     r'HttpError \{.*(?:(?:message|error): "([^"]+)"|(Tunnel\w+|ProxyAuthRequired|TimedOut|InvalidMessage))', re.DOTALL
 )
 _VARIABLES = {Provider.S3: "AWS_*", Provider.AZURE: "AZURE_*", Provider.GOOGLE: "GOOGLE_*"}
 _CREDENTIAL_REMEDIES = {
-    Provider.AZURE: "Set AZURE_STORAGE_KEY to a key in Base64, "
+    Provider.AZURE: "Set AZURE_STORAGE_KEY to a Base64-encoded key, "
     "or check the identity, AZURE_CLIENT_ID and AZURE_TENANT_ID",
     Provider.GOOGLE: "Check the identity, or set GOOGLE_APPLICATION_CREDENTIALS to the key file of a service account. "
     "Files of the type `external_account` are not supported",
 }
-# Error codes, and what a user can do. Google uses those of S3.
+# Messages by S3 error code. Google uses the same codes.
 _REMEDIES = {
     "NoSuchBucket": "{server} has no such bucket. Create it, or correct the address",
-    "InvalidAccessKeyId": "{server} does not know the access key from {source}. Correct it, or the endpoint",
-    "SignatureDoesNotMatch": "{server} says that the secret key is wrong. Correct it in {source}",
-    "RequestTimeout": "{server} answers 400 RequestTimeout, because the upload paused for too long. Check the network",
-    "AccessDenied": "{server} denies this to the credentials from {source}. "
-    "Give them the rights to list, get, put and delete objects, and in a locked bucket to get and put their retention",
-    "AuthenticationFailed": "{server} refuses the credentials from {source}. Check them, and the clock of this machine",
-    "ExpiredToken": "{server} says that the credentials from {source} have expired. Renew them",
-    "InvalidToken": "{server} refuses the session token from {source}. Renew it, or remove it",
-    "RequestTimeTooSkewed": "{server} says that the clock of this machine is wrong. Correct it",
-    "AuthorizationHeaderMalformed": "{server} refuses the region {region}. Add the bucket's `region=` to the address",
+    "InvalidAccessKeyId": "{server} does not recognize the access key from {source}. Check the key and the endpoint",
+    "SignatureDoesNotMatch": "{server} reports that the secret key is wrong. Correct it in {source}",
+    "RequestTimeout": "{server} returned 400 RequestTimeout, because the upload stalled. Check the network",
+    "AccessDenied": "{server} denied access to the credentials from {source}. Grant them permission "
+    "to list, get, put and delete objects and, in a locked bucket, to get and put object retention",
+    "AuthenticationFailed": "{server} rejected the credentials from {source}. Check them, and this machine's clock",
+    "ExpiredToken": "{server} reports that the credentials from {source} have expired. Renew them",
+    "InvalidToken": "{server} rejected the session token from {source}. Renew it, or remove it",
+    "RequestTimeTooSkewed": "{server} reports that this machine's clock is wrong. Synchronize the clock",
+    "AuthorizationHeaderMalformed": "{server} rejected the region {region}. Add the bucket's `region=` to the address",
     "PathStyleDomainForbidden": "{server} accepts only virtual-hosted addresses. "
     "Add `addressing-style=virtual` to the address",
-    "NotImplemented": "{server} lacks a feature for this request. Check AWS_SERVER_SIDE_ENCRYPTION, and its version",
-    "ObjectLockConfigurationNotFoundError": "its bucket has no object lock. Create a new bucket with object lock",
+    "NotImplemented": "{server} does not support this request. Check AWS_SERVER_SIDE_ENCRYPTION and the server version",
+    "ObjectLockConfigurationNotFoundError": "object lock is not enabled on its bucket. "
+    "Create a new bucket with object lock",
 }
 ARCHIVED_CODE = "InvalidObjectState"
 _CODE_ALIASES = {
@@ -93,7 +95,7 @@ _CODE_ALIASES = {
     "BlobBeingRehydrated": ARCHIVED_CODE,
     "ContainerNotFound": "NoSuchBucket",
     "InvalidTokenId": "InvalidToken",
-    # Alibaba, Huawei and ByteDance, for Tencent's code.
+    # Alibaba's, Huawei's and ByteDance's equivalents of Tencent's code.
     "SecondLevelDomainForbidden": "PathStyleDomainForbidden",
     "VirtualHostDomainRequired": "PathStyleDomainForbidden",
     "InvalidPathAccess": "PathStyleDomainForbidden",
@@ -101,18 +103,18 @@ _CODE_ALIASES = {
     "PermanentRedirect": "AuthorizationHeaderMalformed",
 }
 _CERTIFICATE_REMEDIES = {
-    "CaUsedAsEndEntity": "It is the certificate of an authority, and cannot also be that of a server. "
+    "CaUsedAsEndEntity": "A CA certificate cannot be used as a server certificate. "
     "Give the server a certificate with basicConstraints=CA:FALSE",
-    "NotValidForName": "Use a host name of that certificate in the endpoint",
-    "Expired": "Renew it, or correct the clock of this machine",
-    "NotValidYet": "Correct the clock of this machine, or the certificate",
+    "NotValidForName": "Use one of the certificate's host names in the endpoint",
+    "Expired": "Renew it, or correct this machine's clock",
+    "NotValidYet": "Correct this machine's clock, or replace the certificate",
 }
 _STORAGE_FULL_CODES = frozenset(("InsufficientStorage", "QuotaExceeded", "XMinioStorageFull"))
 _api_client_lock = threading.Lock()
 
 
 class BucketConnection:
-    """The requests to the objects below the prefix of a bucket. Several threads may use it at the same time."""
+    """Sends requests for the objects under a bucket prefix. Instances are thread-safe."""
 
     def __init__(self, bucket: Bucket, retry_limit: RetryLimit) -> None:
         self.bucket = bucket
@@ -123,15 +125,15 @@ class BucketConnection:
         self._settings_cache = get_settings_cache(bucket)
 
     def create_retrier(self, operation: str) -> Retrier:
-        """Return the retry loop for a request whose attempts differ. They use `call_store_once`."""
+        """Return a retry loop for a request whose attempts differ. Each attempt should use `call_store_once`."""
         return Retrier(self.link, operation, self._retry_limit)
 
     def call_store(self, operation: str, request: Callable[[StoreClient], Result]) -> Result:
-        """Send an idempotent request with obstore, and repeat it if necessary. `operation` describes it in errors.
+        """Send an idempotent request through obstore, with retries. `operation` describes it in errors.
 
         Raises:
             FileNotFoundError: the object does not exist.
-            RepositoryUnreachable: an outage has lasted longer than the retry limit.
+            RepositoryUnreachable: an outage lasted longer than the retry limit.
             RepositoryUnusable, RepositoryFull: any other failure. `get_error_code` returns the server's code.
         """
         return self.create_retrier(operation).run(lambda: self.call_store_once(operation, request))
@@ -139,7 +141,7 @@ class BucketConnection:
     def call_store_once(
         self, operation: str, request: Callable[[StoreClient], Result], upload_timeout_s: float | None = None
     ) -> Result:
-        """Make one attempt of a request with obstore.
+        """Send a request through obstore, without retrying transient failures.
 
         Raises:
             TransientFailure: another attempt may succeed.
@@ -152,12 +154,12 @@ class BucketConnection:
             if upload_timeout_s and failure.is_timeout:
                 failure.problem = (
                     f"the upload did not finish within {format_duration(upload_timeout_s)}. Check the server and the "
-                    "network: uploads hang, or the link is too slow"
+                    "network: either uploads hang, or the link is too slow"
                 )
             raise
 
     def call_api(self, method: str, name: str = "", **arguments: Any) -> Any:
-        """Call a method of botocore's client for an S3 bucket, or for its object `name`. Errors: as in `call_store`."""
+        """Call a botocore S3 method on the bucket, or on the object `name`. Raises the same errors as `call_store`."""
         operation = f"{method} {name}".strip()
         if name:
             arguments["Key"] = self.key_prefix + name
@@ -170,16 +172,27 @@ class BucketConnection:
         return self.create_retrier(operation).run(lambda: self._send(operation, call_method))
 
     def format_thaw_command(self, name: str) -> str:
-        """Return the command of the provider's tool that makes an archived object readable."""
+        """Return the provider's CLI command that makes an archived object readable."""
         if self.bucket.provider is Provider.AZURE:
             container = f"--account-name {self.bucket.account} --container-name {self.bucket.name}"
             return f"az storage blob set-tier {container} --name {shlex.quote(self.key_prefix + name)} --tier Cool"
         arguments = ["aws", "s3api", "restore-object", "--bucket", self.bucket.name, "--key", self.key_prefix + name]
-        options = {"--endpoint-url": self.bucket.endpoint, "--profile": self.bucket.profile}
-        arguments += [text for option, value in options.items() if value for text in (option, value)]
+        if self.bucket.endpoint:
+            arguments += ["--endpoint-url", self.bucket.endpoint]
+        if self.bucket.profile:
+            arguments += ["--profile", self.bucket.profile]
         return shlex.join([*arguments, "--restore-request", "Days=7"])
 
     def _send(self, operation: str, request: Callable[[BucketSettings], Result]) -> Result:
+        """Run `request` with the current credentials, and translate library errors.
+
+        If the server rejects the credentials, they are reloaded, and the request is sent once more if they changed.
+
+        Raises:
+            FileNotFoundError: the object does not exist.
+            TransientFailure: a retry may succeed.
+            RepositoryFull, RepositoryUnusable: any other failure.
+        """
         try:
             settings = self._settings_cache.get()
             try:
@@ -187,7 +200,8 @@ class BucketConnection:
             except (BaseError, exceptions.ClientError) as error:
                 if not _may_be_refused_credentials(error):
                     raise
-                refused_settings, settings = settings, self._settings_cache.renew(settings)
+                refused_settings = settings
+                settings = self._settings_cache.renew(refused_settings)
                 if settings == refused_settings:
                     raise
             return request(settings)
@@ -203,18 +217,18 @@ class BucketConnection:
             detail = f"{operation}: {_describe_failure(error, settings)}"
             raise error_type(repository=self.location, detail=detail) from error
         except BaseException as error:
-            # A panic of Rust is no `Exception`, so it would end a daemon. Its class cannot be imported.
+            # A Rust panic is not an `Exception`, so it would terminate a daemon. Its class cannot be imported.
             if type(error).__module__ != "pyo3_runtime":
                 raise
             variables = _VARIABLES[self.bucket.provider]
             detail = (
-                f"{operation}: the storage library refuses a value. Check the address and the variables {variables}"
+                f"{operation}: the storage library rejected a setting. Check the address and the {variables} variables"
             )
             raise RepositoryUnusable(repository=self.location, detail=detail) from None
 
 
 def get_error_code(error: BaseException | None) -> str:
-    """Return the error code in the server's answer, in S3's terms, such as `AccessDenied`, or "" if there is none."""
+    """Return the server's error code as its S3 equivalent, such as `AccessDenied`, or "" if there is none."""
     if isinstance(error, QuiesceError):
         return get_error_code(error.__cause__)
     if isinstance(error, exceptions.ClientError):
@@ -227,7 +241,7 @@ def get_error_code(error: BaseException | None) -> str:
 
 
 def _get_status(error: Exception) -> int:
-    """Return the HTTP status of the answer, or 0 if it is unknown."""
+    """Return the HTTP status of the response, or 0 if it is unknown."""
     if isinstance(error, exceptions.ClientError):
         return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     if match := _STATUS.search(str(error)):
@@ -236,12 +250,12 @@ def _get_status(error: Exception) -> int:
 
 
 def _may_be_refused_credentials(error: Exception) -> bool:
-    # The status decides, because servers differ in their codes, and the answer to HEAD has none.
+    # Go by the status, because error codes differ between servers, and a HEAD response has none.
     return _get_status(error) in (400, 401, 403) and get_error_code(error) not in (ARCHIVED_CODE, *_TRANSIENT_CODES)
 
 
 def _is_transient(error: Exception) -> bool:
-    """Return whether the same request may succeed later, although nobody has repaired anything."""
+    """Return whether the same request may succeed later without any intervention."""
     code = get_error_code(error)
     if code in _STORAGE_FULL_CODES:
         return False
@@ -260,9 +274,8 @@ def _is_transport_error(error: Exception) -> bool:
 def _build_transient_failure(error: Exception, settings: BucketSettings) -> TransientFailure:
     text = str(error)
     transport_error = _TRANSPORT_ERROR.search(text)
-    is_timeout = isinstance(error, exceptions.ReadTimeoutError) or bool(
-        transport_error and transport_error[1] == "Timeout"
-    )
+    is_obstore_timeout = transport_error is not None and transport_error[1] == "Timeout"
+    is_timeout = is_obstore_timeout or isinstance(error, exceptions.ReadTimeoutError)
     is_unreachable = (
         isinstance(error, exceptions.ConnectionError) or _CONNECT_ERROR.search(text) or _TOKEN_FAILURE.search(text)
     )
@@ -275,7 +288,7 @@ def _build_transient_failure(error: Exception, settings: BucketSettings) -> Tran
 
 
 def _get_retry_after_s(error: Exception) -> float:
-    """Return the seconds in the header Retry-After, or 0. obstore does not show the headers of a refusal."""
+    """Return the Retry-After header in seconds, or 0. obstore does not expose the headers of an error response."""
     if not isinstance(error, exceptions.ClientError):
         return 0.0
     value = str(error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("retry-after", ""))
@@ -283,55 +296,85 @@ def _get_retry_after_s(error: Exception) -> float:
 
 
 def _describe_failure(error: Exception, settings: BucketSettings) -> str:
-    """Return who failed, and the remedy."""
+    """Describe a failed request for the user, with a remedy. The most specific explanation that applies is used."""
     code = get_error_code(error)
-    text = str(error)
     server = f"the server {settings.server}"
-    variables = _VARIABLES[settings.provider]
-    if settings.provider is not Provider.S3 and (match := _TOKEN_FAILURE.search(text)):
+    if token_failure := _describe_token_failure(error, settings):
+        return token_failure
+    if code in _REMEDIES:
+        return _REMEDIES[code].format(server=server, source=settings.source, region=settings.region)
+    if not code and (connection_failure := _describe_connection_failure(error, settings, server)):
+        return connection_failure
+    if _get_status(error):
+        return _describe_error_response(error, settings, server)
+    return _describe_library_error(error, settings, server)
+
+
+def _describe_token_failure(error: Exception, settings: BucketSettings) -> str:
+    """Describe an access token that could not be obtained, or an expired SAS token. Otherwise return ""."""
+    match = _TOKEN_FAILURE.search(str(error))
+    if match and settings.provider is not Provider.S3:
         cause = _get_status(error) or _find_connection_problem(error) or match[1]
-        return f"this process got no token for {settings.source} ({cause}). {_CREDENTIAL_REMEDIES[settings.provider]}"
+        return f"could not obtain a token for {settings.source} ({cause}). {_CREDENTIAL_REMEDIES[settings.provider]}"
+    # Azure responds to an expired token as it does to a wrong signature, so check the expiry ourselves.
     if _get_status(error) in (401, 403) and 0 < settings.sas_expires_ms <= clock_ms():
-        # Azure answers as it does for a wrong signature.
         return (
             f"the SAS token from {settings.source} expired at {format_time(settings.sas_expires_ms)}. Write a new one "
-            f"to the file that {SAS_FILE_VARIABLE} names. A token in {SAS_VARIABLE} is read only at the start"
+            f"to the file specified by {SAS_FILE_VARIABLE}. A token in {SAS_VARIABLE} is read only at startup"
         )
-    if remedy := _REMEDIES.get(code):
-        return remedy.format(server=server, source=settings.source, region=settings.region)
-    if not code and (match := _CERTIFICATE_ERROR.search(text)):
+    return ""
+
+
+def _describe_connection_failure(error: Exception, settings: BucketSettings, server: str) -> str:
+    """Describe a TLS, proxy or network failure. Otherwise return ""."""
+    if match := _CERTIFICATE_ERROR.search(str(error)):
         reason = (match[1] or match[2]).strip().removesuffix("Context")
         variable = "AWS_CA_BUNDLE" if settings.provider is Provider.S3 else "SSL_CERT_FILE"
-        remedy = _CERTIFICATE_REMEDIES.get(reason, f"Set {variable} to a file with the certificate of its authority")
-        return f"this machine refuses the certificate of {server} ({reason}). {remedy}"
-    if not code and (reason := _find_connection_problem(error)):
-        if settings.proxy:
-            return (
-                f"the proxy {settings.proxy_address} gives no connection to {server} ({reason}). "
-                f"Check the proxy, or add {urlsplit(settings.server).hostname} to no_proxy"
-            )
-        return f"{server} does not answer ({reason}). Check the endpoint in the address, and the network"
-    if not (status := _get_status(error)):
-        # obstore adds its own data structures after an empty line.
-        text = " ".join(text.partition("\n\n")[0].partition("<")[0].split())
-        customer_key = os.environ.get("AWS_SSE_CUSTOMER_KEY_BASE64")
-        for secret in filter(None, (settings.secret_key, settings.token, settings.proxy, customer_key)):
-            text = text.replace(secret, "…")
-        address = "the address, its `region=`," if settings.region else "the address"
-        return f"the request to {server} failed: {text}. Check {address} and the variables {variables}"
-    # The body of an answer may repeat the request with its token, so only the code is shown.
-    sender = f"{server} or the proxy {settings.proxy_address}" if settings.proxy else server
+        remedy = _CERTIFICATE_REMEDIES.get(reason, f"Set {variable} to a file that contains its CA certificate")
+        return f"could not verify the certificate of {server} ({reason}). {remedy}"
+
+    reason = _find_connection_problem(error)
+    if not reason:
+        return ""
+    if settings.proxy:
+        return (
+            f"could not connect to {server} through the proxy {settings.proxy_address} ({reason}). "
+            f"Check the proxy, or add {urlsplit(settings.server).hostname} to no_proxy"
+        )
+    return f"{server} did not respond ({reason}). Check the endpoint in the address, and the network"
+
+
+def _describe_error_response(error: Exception, settings: BucketSettings, server: str) -> str:
+    """Describe an HTTP error by its status and code. The body is omitted, because it may echo the request's token."""
+    status = _get_status(error)
+    code = get_error_code(error)
     if status == 429 or code in _THROTTLING_CODES:
-        remedy = "It throttles requests. Check its load and its request limits"
+        remedy = "It is throttling requests. Check its load and its rate limits"
     elif status > 429 or _is_transient(error):
-        remedy = "Check its state"
+        remedy = "Check the server's health"
     else:
-        remedy = f"Check its log, the variables {variables}, and the credentials from {settings.source}"
-    return f"{sender} answers {status}{f' {code}' if code and code != str(status) else ''}. {remedy}"
+        variables = _VARIABLES[settings.provider]
+        remedy = f"Check its log, the {variables} variables, and the credentials from {settings.source}"
+
+    sender = f"{server} or the proxy {settings.proxy_address}" if settings.proxy else server
+    response = f"{status} {code}" if code and code != str(status) else str(status)
+    return f"{sender} returned {response}. {remedy}"
+
+
+def _describe_library_error(error: Exception, settings: BucketSettings, server: str) -> str:
+    """Quote the library's own message, with secrets redacted."""
+    # Drop any XML body, and the data structures that obstore appends after an empty line.
+    text = str(error).partition("\n\n")[0].partition("<")[0]
+    text = " ".join(text.split())
+    customer_key = os.environ.get("AWS_SSE_CUSTOMER_KEY_BASE64")
+    for secret in filter(None, (settings.secret_key, settings.token, settings.proxy, customer_key)):
+        text = text.replace(secret, "…")
+    address = "the address, its `region=`," if settings.region else "the address"
+    return f"the request to {server} failed: {text}. Check {address} and the {_VARIABLES[settings.provider]} variables"
 
 
 def _find_connection_problem(error: Exception) -> str:
-    """Return why a request got no answer, or "" if it got one."""
+    """Return why a request received no response, or "" if it received one."""
     if not _is_transport_error(error):
         return ""
     if isinstance(error, exceptions.BotoCoreError):
@@ -342,10 +385,10 @@ def _find_connection_problem(error: Exception) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) -> StoreClient:
-    """Return obstore's client for a bucket. It keeps its connections, so it is reused."""
+    """Create the obstore client for a bucket's provider. Clients are cached, so that their connections are reused."""
     client_options: ClientConfig = {
         "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
-        # This timer starts again whenever a part of the answer arrives, but not when a part of the request is sent.
+        # This timer restarts whenever response data arrives, but not when request data is sent.
         "read_timeout": timedelta(seconds=timeout_s),
         "timeout": _NO_TIMEOUT,
         "allow_http": settings.server.startswith("http:"),
@@ -360,17 +403,18 @@ def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) ->
     }
     if bucket.provider is Provider.S3:
         return _create_s3_store(bucket, settings, client_options, options)
-    # obstore reads the proxy variables itself here, because the token service may need another route than the bucket.
+
+    # Here obstore reads the proxy variables itself, as the token service and the bucket may need different routes.
     options["client_options"] = client_options
     try:
-        # The server is always given, so that no variable redirects an address.
+        # Always pass the endpoint, so that no environment variable can redirect the address.
         if bucket.provider is Provider.GOOGLE:
             return GCSStore(bucket.name, base_url=settings.server, **options)
         return AzureStore(
             bucket.name, account_name=bucket.account, endpoint=settings.server, use_emulator=False, **options
         )
     except BaseError:
-        # The text of the error may quote the secret.
+        # Hide the original error, because it may quote the secret.
         problem = f"the credentials from {settings.source} are malformed or incomplete"
         raise InvalidConfiguration(detail=f"{problem}. {_CREDENTIAL_REMEDIES[bucket.provider]}") from None
 
@@ -378,12 +422,13 @@ def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) ->
 def _create_s3_store(
     bucket: Bucket, settings: BucketSettings, client_options: ClientConfig, options: dict[str, Any]
 ) -> S3Store:
+    """Create the obstore client for S3, from `settings` and not from the environment, so that it matches botocore."""
     proxy_options: ClientConfig = {
-        # Without a proxy, obstore would use that of the environment. So it gets one that applies to no host.
+        # If no proxy is passed, obstore takes one from the environment. So pass a dummy that excludes all hosts.
         "proxy_url": settings.proxy or "http://unused.invalid",
         "proxy_excludes": "" if settings.proxy else "*,0.0.0.0/0,::/0",
     }
-    # Keys in the options would be mixed with AWS_SESSION_TOKEN of the environment. Those of a provider are not.
+    # Use a credential provider, because keys passed as options would be combined with AWS_SESSION_TOKEN.
     credential: S3Credential = {
         "access_key_id": settings.access_key,
         "secret_access_key": settings.secret_key,
@@ -392,18 +437,18 @@ def _create_s3_store(
     }
     endpoint = settings.endpoint
     if settings.is_virtual_hosted:
-        # Unlike botocore, obstore expects the name of the bucket in the endpoint.
+        # Unlike botocore, obstore expects the bucket name in the endpoint.
         endpoint = endpoint.replace("://", f"://{bucket.name}.")
-    # This option wins over all variables.
+    # This option takes precedence over all environment variables.
     endpoint_option: dict[str, Any] = {"aws_endpoint_url_s3": endpoint} if endpoint else {}
     return S3Store(
         bucket.name,
         region=settings.region,
         credential_provider=lambda: credential,
         client_options=client_options | proxy_options,
-        # Some servers do not support the request that deletes many objects.
+        # Some servers do not support bulk deletion.
         disable_bulk_delete=True,
-        # The environment must not change these for one of the two libraries.
+        # Set explicitly, so that the environment cannot make obstore behave differently from botocore.
         virtual_hosted_style_request=settings.is_virtual_hosted,
         conditional_put="etag",
         **endpoint_option,
@@ -413,7 +458,7 @@ def _create_s3_store(
 
 @functools.cache
 def get_api_session() -> Any:
-    """Return a session that reads no profile. It is shared, because it loads the description of S3 slowly."""
+    """Return a botocore session that ignores profiles. It is shared, because loading the S3 service model is slow."""
     no_file = (None, None, os.devnull, None)
     variables = {"profile": (None, None, None, None), "config_file": no_file, "credentials_file": no_file}
     return botocore.session.Session(variables)
@@ -421,7 +466,7 @@ def get_api_session() -> Any:
 
 @functools.lru_cache(maxsize=16)
 def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
-    """Return botocore's client. Only one thread at a time may call this."""
+    """Create a cached botocore S3 client, with its own retries disabled. The caller must hold `_api_client_lock`."""
     config = Config(
         connect_timeout=_CONNECT_TIMEOUT_S,
         read_timeout=timeout_s,

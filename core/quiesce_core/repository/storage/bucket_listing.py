@@ -1,8 +1,8 @@
-"""Lists the objects and the folders in a bucket, whatever other keys it contains.
+"""Lists the objects and folders in a bucket, tolerating "foreign" keys that other programs have written there.
 
-obstore fails a whole listing if one key has an empty part, a part `.` or `..`, or a control character, as in
-`packs//x`. Such a foreign key must stop nothing. In S3, botocore then repeats the listing. For Azure and Google there
-is no second library, so the listing goes around the key, which is possible for most such keys.
+obstore fails an entire listing if one key contains an empty path segment (as in `packs//x`), a `.` or `..` segment,
+or a control character. Such a key must not make the repository unusable. For S3, the listing falls back to botocore.
+Azure and Google have no second library, so the listing skips past the key instead, which works in most cases.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from quiesce_core.repository.storage.bucket_connection import API_THREADS, Bucke
 from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.storage.storage import MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
 
-# obstore has the kind of a failure only in its text. XML cannot contain most control characters.
+# obstore exposes the kind of failure only in its message. Most control characters make the XML response invalid.
 _FOREIGN_KEY_ERROR = re.compile(r"\b(InvalidPath|EmptySegment|BadSegment|InvalidListResponse)\b")
-# The slash, the dot and the control characters sort before this name, and all names that Quiesce gives sort after it.
+# Slashes, dots and control characters sort before this name, and all names that Quiesce writes sort after it.
 _FIRST_NAME = "0"
 
 
 def list_objects(connection: BucketConnection, prefix: str, limit: int) -> list[ObjectInfo]:
-    """Return the objects below `prefix/`. The listing ends soon after `limit` objects."""
+    """Return the objects under `prefix/`, stopping soon after `limit` objects."""
     try:
         infos = _list_with_obstore(connection, prefix, limit)
     except RepositoryUnusable as error:
@@ -58,7 +58,7 @@ def list_folders(connection: BucketConnection, prefix: str) -> list[str]:
 
 
 def iter_s3_pages(connection: BucketConnection, prefix: str, **options: str) -> Iterator[dict[str, Any]]:
-    """Yield botocore's answers for the keys below `prefix/`."""
+    """Yield botocore's response pages for the keys under `prefix/`."""
     key_prefix = connection.key_prefix + (f"{prefix}/" if prefix else "")
     count = 0
     while True:
@@ -72,25 +72,28 @@ def iter_s3_pages(connection: BucketConnection, prefix: str, **options: str) -> 
 
 
 def check_object_count(connection: BucketConnection, prefix: str, count: int) -> None:
-    """Raise RepositoryUnusable if a folder has more objects than any repository."""
+    """Raise RepositoryUnusable if a folder contains implausibly many objects."""
     if count > MAX_LISTED_OBJECTS:
         detail = f"{prefix} contains more than {MAX_LISTED_OBJECTS} objects"
         raise RepositoryUnusable(repository=connection.location, detail=detail)
 
 
 def _check_is_foreign_key(connection: BucketConnection, error: RepositoryUnusable) -> None:
-    """Raise the error of a listing again, unless a foreign key has caused it."""
+    """Re-raise a listing error, unless a foreign key caused it."""
     if not _FOREIGN_KEY_ERROR.search(str(error.__cause__)):
         raise error
-    event_log.debug("a listing has met a foreign key", repository=connection.location, error=error.message())
+    event_log.debug(
+        "skipping a foreign object name in a listing", repository=connection.location, error=error.message()
+    )
 
 
 def _list_with_obstore(connection: BucketConnection, prefix: str, limit: int, after: str = "") -> list[ObjectInfo]:
+    """List the objects under `prefix/` whose names sort after `after`, until a page reaches `limit` objects."""
     operation = f"listing {prefix or 'its objects'}"
     retrier = connection.create_retrier(operation)
     infos: dict[str, ObjectInfo] = {}
-    # A listing of many pages would never finish if each retry began at its start. It continues after this name,
-    # unless the server lists in another order, as S3 Express does.
+    # A long listing might never finish if every retry started over. So a retry resumes after this name, unless
+    # the server returns unsorted listings, as S3 Express does.
     last_name = after
     is_sorted = True
 
@@ -104,7 +107,7 @@ def _list_with_obstore(connection: BucketConnection, prefix: str, limit: int, af
                 is_sorted &= name > last_name
                 last_name = name
                 if is_object_name(name):
-                    # The keys `x` and `x/` get the same name, and the real object comes first.
+                    # obstore reports both `x` and `x/` as `x`. Keep the first, which is the real object.
                     infos.setdefault(name, _to_object_info(metadata))
             if len(infos) > known_count:
                 retrier.record_progress()
@@ -135,7 +138,7 @@ def _list_with_botocore(connection: BucketConnection, prefix: str) -> Iterator[O
 
 
 def _list_around_foreign_keys(connection: BucketConnection, prefix: str, limit: int) -> list[ObjectInfo]:
-    """List a folder that has a foreign key: begin after the key, or else list each folder in it by itself."""
+    """List a folder that contains a foreign key, by starting after that key, or else one subfolder at a time."""
     try:
         return _list_with_obstore(connection, prefix, limit, after=f"{prefix}/{_FIRST_NAME}".lstrip("/"))
     except RepositoryUnusable as error:
@@ -145,7 +148,7 @@ def _list_around_foreign_keys(connection: BucketConnection, prefix: str, limit: 
     except RepositoryUnusable as error:
         _check_is_foreign_key(connection, error)
         problem = str(error.__cause__).partition("\n")[0]
-        detail = f"listing {prefix}: a key that Quiesce has not written cannot be listed. Delete that key: {problem!r}"
+        detail = f"listing {prefix}: another program wrote a key that cannot be listed. Delete that key: {problem!r}"
         raise RepositoryUnusable(repository=connection.location, detail=detail) from None
     for folder in folders:
         infos += list_objects(connection, folder, limit)
@@ -153,9 +156,9 @@ def _list_around_foreign_keys(connection: BucketConnection, prefix: str, limit: 
 
 
 def _drop_folder_markers(connection: BucketConnection, infos: list[ObjectInfo]) -> list[ObjectInfo]:
-    """Leave out the empty keys that end with a slash, which web consoles and s3fs create for folders.
+    """Filter out the empty keys ending in a slash that web consoles and s3fs create to represent folders.
 
-    obstore removes that slash, so only a request can tell such a key from an object that was truncated.
+    obstore strips the slash, so only a HEAD request can distinguish such a key from a truncated object.
     """
 
     def is_missing(name: str) -> bool:

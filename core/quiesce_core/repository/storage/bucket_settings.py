@@ -1,10 +1,10 @@
 """Finds the credentials, the endpoint, the proxy and the trusted certificates for a bucket.
 
-For S3, obstore transfers objects, and botocore makes the other requests. Each would read the environment by its own
-rules. So both get the `BucketSettings` from here, with credentials from botocore's chain, as in Amazon's command.
-For Azure and Google, the settings only say where the credentials are. obstore fetches and renews the tokens.
+For S3, obstore transfers objects, and botocore makes the other requests. The two would interpret the environment
+differently, so both are configured from `BucketSettings`. Credentials come from botocore's provider chain, as in
+the AWS CLI. For Azure and Google, the settings only identify the credentials, and obstore fetches and renews tokens.
 
-No message here may contain a secret, so the texts of foreign errors are shown only if their content is known.
+Messages must never contain secrets, so a library's error message is shown only if it is known to be safe.
 """
 
 from __future__ import annotations
@@ -43,26 +43,26 @@ from quiesce_core.repository.storage.sas_token import (
     read_sas_file,
 )
 
-# Settings are read again after this time. botocore renews temporary credentials 15 minutes before they expire.
+# How often settings are reloaded. botocore renews temporary credentials 15 minutes before they expire.
 RELOAD_S = 60.0
-# The search for credentials must end before a backup gives up its check of the repository, after 15 s.
+# The credential lookup must time out before a backup's repository check does, which is after 15 s.
 SEARCH_TIMEOUT_S = 12.0
 PROCESS_TIMEOUT_S = 10.0
 _TOKEN_SERVICE_CONFIG = Config(connect_timeout=3, read_timeout=5, retries={"mode": "standard", "max_attempts": 2})
 _SETTING_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|SSL_CERT)_.*|HOME|(?i:.*_proxy)")
-# These values become headers. obstore panics if they contain a line feed.
+# A valid HTTP header value. obstore panics if a header contains a newline.
 _HEADER_VALUE = re.compile(r"[!-~]([ -~]*[!-~])?")
 _ENCRYPTION_VARIABLES = ("AWS_SERVER_SIDE_ENCRYPTION", "AWS_SSE_KMS_KEY_ID", "AWS_SSE_CUSTOMER_KEY_BASE64")
 _REGION = re.compile(r"[A-Za-z0-9_.-]+")
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----")
-# The sources that are no profile, by botocore's name for them.
+# Descriptions of the credential sources other than profiles, by botocore's method name.
 _CREDENTIAL_SOURCES = {
     "env": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     "assume-role-with-web-identity": "the web identity",
-    "container-role": "the role of the container",
-    "iam-role": "the role of this machine",
+    "container-role": "the container's IAM role",
+    "iam-role": "this machine's IAM role",
 }
-# The first variable that is set decides. Each has obstore's type of credentials, and the option for its value.
+# In order of precedence. Each variable maps to obstore's credential type, and the option that takes its value.
 _AZURE_SOURCES = {
     **dict.fromkeys(KEY_VARIABLES, ("access_key", "account_key")),
     SAS_FILE_VARIABLE: ("sas_token", "sas_key"),
@@ -81,26 +81,26 @@ _GOOGLE_OVERRIDES = (
 )
 _GCLOUD_FILE = "~/.config/gcloud/application_default_credentials.json"
 
-# At the level `debug`, botocore logs tokens and the answers of the token service.
+# At debug level, botocore logs tokens and the responses of the token service.
 logging.getLogger("botocore").setLevel(logging.CRITICAL)
 
 
 @dataclass(frozen=True, slots=True)
 class BucketSettings:
-    """All that a client needs to reach a bucket."""
+    """Everything that a client needs to connect to a bucket."""
 
     provider: Provider
-    # The address of the server.
+    # The server URL.
     server: str
     # Where the credentials come from, for messages.
     source: str
-    # Empty: a direct connection. It may contain a password.
+    # The proxy URL, which may contain a password. Empty for a direct connection.
     proxy: str = field(repr=False)
-    # Authorities in PEM that are trusted beside those of the machine.
+    # CA certificates in PEM format, trusted in addition to the system's certificates.
     authorities: bytes = field(repr=False)
     # For Azure and Google: the content of `source`, if it is a variable or a file.
     secret_key: str = field(default="", repr=False)
-    # Only for S3. An empty endpoint is Amazon's.
+    # Only for S3. An empty endpoint means AWS.
     endpoint: str = ""
     region: str = ""
     access_key: str = field(default="", repr=False)
@@ -121,19 +121,19 @@ class BucketSettings:
 
 
 class SettingsCache:
-    """Keeps the settings of a bucket up to date. Several threads may use it at the same time."""
+    """Caches the settings of a bucket, and reloads them periodically. Instances are thread-safe."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
         self._lock = threading.Lock()
         self._settings: BucketSettings | None = None
         self._reload_at_s = 0.0
-        # Temporary credentials. They are kept, so that a reload does not call their service each time.
+        # Temporary credentials are kept across reloads, to avoid calling the token service every time.
         self._refreshable_credentials: Any = None
         self._search: Future[BucketSettings] | None = None
 
     def get(self) -> BucketSettings:
-        """Return the settings. Raises InvalidConfiguration if they were never found."""
+        """Return the settings, reloading them if due. Raises InvalidConfiguration if they have never been loaded."""
         with self._lock:
             settings = self._settings
             is_due = time.monotonic() >= self._reload_at_s
@@ -148,7 +148,7 @@ class SettingsCache:
         return settings
 
     def renew(self, refused: BucketSettings) -> BucketSettings:
-        """Return the settings after the server has refused some. They may be equal. Raises InvalidConfiguration."""
+        """Reload the settings after the server rejected `refused`. They may not differ. Raises InvalidConfiguration."""
         with self._lock:
             if self._settings is not None and self._settings != refused:
                 return self._settings
@@ -156,7 +156,7 @@ class SettingsCache:
         return self._reload()
 
     def _reload(self) -> BucketSettings:
-        """Search in another thread, because files, name servers and token services can hang."""
+        """Load the settings in another thread with a timeout, because files, DNS and token services can hang."""
         with self._lock:
             if self._search is None or self._search.done():
                 self._search = Future()
@@ -166,7 +166,7 @@ class SettingsCache:
             return search.result(SEARCH_TIMEOUT_S)
         except TimeoutError:
             raise InvalidConfiguration(
-                detail=f"the search for credentials did not end within {SEARCH_TIMEOUT_S:g} s. "
+                detail=f"the credential lookup timed out after {SEARCH_TIMEOUT_S:g} s. "
                 "Check the profile's `credential_process`, the token service and the metadata service"
             ) from None
 
@@ -175,7 +175,7 @@ class SettingsCache:
             settings, credentials = _find_settings(self._bucket, self._refreshable_credentials)
         except InvalidConfiguration as error:
             search.set_exception(error)
-        except Exception as error:  # noqa: BLE001 - botocore passes on any error of a file, a program or a service
+        except Exception as error:  # noqa: BLE001 - botocore propagates any error from a file, program or service
             search.set_exception(InvalidConfiguration(detail=_describe_search_error(error, self._bucket)))
         else:
             is_refreshable = isinstance(credentials, botocore.credentials.RefreshableCredentials)
@@ -197,7 +197,10 @@ def _create_settings_cache(bucket: Bucket, _variables: frozenset[tuple[str, str]
 
 
 def _find_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, Any]:
-    """Return the settings, and botocore's credentials. If `credentials` is None, the chain is searched."""
+    """Look up a bucket's settings. Return them with botocore's credentials, or with None for Azure and Google.
+
+    `credentials` are reused from an earlier call. If they are None, botocore's provider chain is searched.
+    """
     if bucket.provider is Provider.S3:
         return _find_s3_settings(bucket, credentials)
     if bucket.provider is Provider.AZURE:
@@ -211,8 +214,8 @@ def _find_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, An
         bucket.provider,
         server,
         source,
-        _find_proxy(server),
-        _read_authorities(""),
+        proxy=_find_proxy(server),
+        authorities=_read_authorities(bundle=""),
         secret_key=secret,
         credential_options=tuple(options.items()),
     )
@@ -220,19 +223,19 @@ def _find_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, An
 
 
 def _find_azure_credentials() -> tuple[str, str, dict[str, str]]:
-    """Return the source, its content, and obstore's options."""
+    """Return the name of the credential source, its secret, and the options that make obstore use it."""
     for variable, (credential_type, option) in _AZURE_SOURCES.items():
         if value := os.environ.get(variable):
             if variable == SAS_FILE_VARIABLE:
                 value = read_sas_file(value)
             _check_header_value(value, variable)
-            # With a type, incomplete settings are an error. Otherwise obstore would use the identity of the machine.
+            # An explicit type makes incomplete settings an error, instead of a fallback to the managed identity.
             return variable, value, {"credential_type": credential_type, option: value}
     return "the managed identity of this machine", "", {"credential_type": "managed_identity"}
 
 
 def _find_google_credentials() -> tuple[str, str]:
-    """Return the source that obstore will use, and its content. A replaced key file thus gets a new client."""
+    """Return the credential source that obstore will use, and its content, so that a new key gets a new client."""
     for variable in _GOOGLE_OVERRIDES:
         if variable in os.environ:
             return variable, os.environ[variable]
@@ -246,20 +249,27 @@ def _find_google_credentials() -> tuple[str, str]:
     try:
         return source, Path(file).read_text(errors="replace")
     except OSError as error:
-        raise InvalidConfiguration(detail=f"{source} must name a readable key file: {error.strerror}") from None
+        raise InvalidConfiguration(detail=f"{source} must point to a readable key file: {error.strerror}") from None
 
 
 def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, Any]:
+    """Resolve and validate the S3 settings from the address, the environment and the AWS profile.
+
+    If `credentials` is None, botocore's provider chain is searched. The credentials are returned along with the
+    settings, so that the caller can reuse them. Raises InvalidConfiguration.
+    """
     session = botocore.session.Session(profile=bucket.profile or None)
     profile = session.get_scoped_config()
     endpoint = bucket.endpoint or _find_endpoint(bucket, session)
     region = bucket.region or _find_setting(bucket, profile, "region", "AWS_REGION", "AWS_DEFAULT_REGION")
     region = region or "us-east-1"
     if not _REGION.fullmatch(region):
-        raise InvalidConfiguration(detail=f"{region!r} is not a region. Correct the address, AWS_REGION or the profile")
+        detail = f"{region!r} is not a valid region. Correct the address, AWS_REGION or the profile"
+        raise InvalidConfiguration(detail=detail)
     for variable in _ENCRYPTION_VARIABLES:
         _check_header_value(os.environ.get(variable, ""), variable)
     authorities = _read_authorities(_find_setting(bucket, profile, "ca_bundle", "AWS_CA_BUNDLE"))
+
     if credentials is None:
         session.set_config_variable("region", region)
         session.set_config_variable("ca_bundle", create_trust_file(authorities))
@@ -269,22 +279,24 @@ def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings,
     if credentials is None:
         remedy = "Write them" if bucket.profile else "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them"
         raise InvalidConfiguration(
-            detail=f"this process has no credentials: {profile_name} has none, and the metadata service of this "
-            f"machine gave none. {remedy} to {session.get_config_variable('credentials_file')}"
+            detail=f"no credentials were found in {profile_name} or in the instance metadata service. "
+            f"{remedy} to {session.get_config_variable('credentials_file')}"
         )
+
     keys = credentials.get_frozen_credentials()
     source = _CREDENTIAL_SOURCES.get(credentials.method, profile_name)
     _check_header_value(keys.access_key, f"the access key from {source}")
     _check_header_value(keys.token or "", f"the session token from {source}")
     if keys.secret_key != keys.secret_key.strip():
         raise _build_whitespace_error(f"the secret key from {source}")
+
     server = endpoint or f"https://s3.{region}.amazonaws.com"
     settings = BucketSettings(
         bucket.provider,
         server,
         source,
-        _find_proxy(server),
-        authorities,
+        proxy=_find_proxy(server),
+        authorities=authorities,
         secret_key=keys.secret_key,
         endpoint=endpoint,
         region=region,
@@ -296,10 +308,12 @@ def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings,
 
 
 def _find_setting(bucket: Bucket, profile: dict[str, str], key: str, *variables: str) -> str:
-    """Return a value of the environment, or else of the profile. A profile that the address names comes first."""
+    """Look up a setting. The environment overrides the profile, unless the address specifies the profile."""
     variable_value = next(filter(None, map(os.environ.get, variables)), "")
     profile_value = profile.get(key, "")
-    return (profile_value or variable_value) if bucket.profile else (variable_value or profile_value)
+    if bucket.profile:
+        return profile_value or variable_value
+    return variable_value or profile_value
 
 
 def _find_endpoint(bucket: Bucket, session: Any) -> str:
@@ -308,8 +322,10 @@ def _find_endpoint(bucket: Bucket, session: Any) -> str:
     variables = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
     endpoint = parse_endpoint(_find_setting(bucket, {"endpoint": profile_endpoint or ""}, "endpoint", *variables))
     if endpoint is None:
-        detail = "the endpoint in AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL or the profile lacks the form https://HOST:PORT"
-        raise InvalidConfiguration(detail=f"{detail}. Correct it, or add `?endpoint=` to the address")
+        raise InvalidConfiguration(
+            detail="the endpoint in AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL or the profile must have the form "
+            "https://HOST:PORT. Correct it, or add `?endpoint=` to the address"
+        )
     return endpoint
 
 
@@ -321,7 +337,7 @@ def _check_header_value(value: str, name: str) -> None:
 def _build_whitespace_error(name: str) -> InvalidConfiguration:
     return InvalidConfiguration(
         detail=f"{name} contains a line feed, a space or another invalid character. Remove it. "
-        "`echo` adds a line feed to a secret, `printf %s` does not"
+        "When you write a secret, use `printf %s`, because `echo` appends a line feed"
     )
 
 
@@ -338,32 +354,36 @@ def _find_proxy(server: str) -> str:
                 return ""
     proxy = proxy if "://" in proxy else f"http://{proxy}"
     if not re.fullmatch(r"https?://([!-~]*@)?[\w.:\[\]-]+/?", proxy):
-        variable = f"{url.scheme if url.scheme in proxies else 'all'}_proxy"
-        raise InvalidConfiguration(detail=f"{variable} lacks the form http://HOST:PORT. Correct it, or remove it")
+        variable = f"{url.scheme}_proxy" if url.scheme in proxies else "all_proxy"
+        raise InvalidConfiguration(detail=f"{variable} must have the form http://HOST:PORT. Correct it, or unset it")
     return proxy
 
 
 def _read_authorities(bundle: str) -> bytes:
-    """Return the certificates in a bundle, and in the places that SSL_CERT_FILE and SSL_CERT_DIR name."""
+    """Return the CA certificates from the file `bundle`, SSL_CERT_FILE and SSL_CERT_DIR, concatenated as PEM."""
     certificates: list[bytes] = []
     sources = [("AWS_CA_BUNDLE or `ca_bundle`", bundle), ("SSL_CERT_FILE", os.environ.get("SSL_CERT_FILE", ""))]
     sources += [("SSL_CERT_DIR", directory) for directory in os.environ.get("SSL_CERT_DIR", "").split(os.pathsep)]
-    for variable, path in ((variable, Path(text).expanduser()) for variable, text in sources if text):
+    for variable, value in sources:
+        if not value:
+            continue
+        path = Path(value).expanduser()
         try:
             files = sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]
             file_certificates = [pem for file in files for pem in _PEM_CERTIFICATE.findall(file.read_bytes())]
         except OSError as error:
-            detail = f"{variable} names {path}, which cannot be read: {error.strerror}. Correct it, or remove it"
+            detail = f"{variable} points to {path}, which cannot be read: {error.strerror}. Correct it, or unset it"
             raise InvalidConfiguration(detail=detail) from None
         if not file_certificates and not path.is_dir():
-            raise InvalidConfiguration(detail=f"{variable} names {path}, which has no certificate. Use a file in PEM")
+            detail = f"{variable} points to {path}, which contains no certificate. Use a file in PEM format"
+            raise InvalidConfiguration(detail=detail)
         certificates += file_certificates
     return b"\n".join(dict.fromkeys(certificates))
 
 
 def create_trust_file(authorities: bytes) -> str | None:
-    """Return the path of all trusted certificates for botocore, which accepts only one. None: use botocore's own."""
-    # As in OpenSSL and in obstore, these variables replace the authorities of the machine.
+    """Return the path of a single file with all trusted certificates, as botocore requires, or None for its default."""
+    # As in OpenSSL and obstore, these variables replace the system's certificates.
     is_replaced = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
     machine_file = None if is_replaced else ssl.get_default_verify_paths().cafile
     return _join_authorities(machine_file, authorities) if authorities else machine_file
@@ -371,7 +391,7 @@ def create_trust_file(authorities: bytes) -> str | None:
 
 @functools.cache
 def _join_authorities(machine_file: str | None, authorities: bytes) -> str:
-    # The file has no name, so it disappears with this process, and no cleaner of /tmp removes it earlier.
+    # An anonymous file disappears with this process, and cannot be removed earlier by a /tmp cleaner.
     descriptor = os.memfd_create("authorities")
     with open(descriptor, "wb", closefd=False) as file:
         file.write((Path(machine_file).read_bytes() if machine_file else b"") + b"\n" + authorities + b"\n")
@@ -379,22 +399,22 @@ def _join_authorities(machine_file: str | None, authorities: bytes) -> str:
 
 
 def _describe_search_error(error: Exception, bucket: Bucket) -> str:
-    """Return who failed during the search for credentials, and the remedy."""
+    """Describe an error from botocore's credential lookup for the user, with a remedy and without any secrets."""
     fields = getattr(error, "kwargs", {})
     match error:
         case exceptions.ProfileNotFound():
             origin = "the address" if bucket.profile else "AWS_PROFILE"
             return (
                 f"this machine has no profile `{fields['profile']}`. Correct {origin}, or add the profile to "
-                "~/.aws/credentials, or to the file that AWS_SHARED_CREDENTIALS_FILE names"
+                "~/.aws/credentials or to the file specified by AWS_SHARED_CREDENTIALS_FILE"
             )
         case exceptions.PartialCredentialsError():
-            return f"the credentials ({fields['provider']}) lack {fields['cred_var']}. Set it"
+            return f"the credentials from `{fields['provider']}` are incomplete. Set {fields['cred_var']}"
         case exceptions.ConfigParseError():
-            return f"{fields['path']} cannot be read as a file of profiles. Check its rights and its syntax"
+            return f"{fields['path']} cannot be read as an AWS profile file. Check its permissions and its syntax"
         case exceptions.ClientError():
             code = error.response.get("Error", {}).get("Code")
-            return f"the token service refuses {error.operation_name} ({code}). Check the role and its trust policy"
+            return f"the token service rejected {error.operation_name} ({code}). Check the role and its trust policy"
         case exceptions.ConnectionError() | exceptions.HTTPClientError():
             host = urlsplit(fields.get("endpoint_url", "")).hostname or "behind the proxy"
             return (
@@ -402,20 +422,22 @@ def _describe_search_error(error: Exception, bucket: Bucket) -> str:
                 "Check the network, the proxy and AWS_CA_BUNDLE, or set AWS_ENDPOINT_URL_STS"
             )
         case exceptions.CredentialRetrievalError():
-            return f"the source `{fields['provider']}` gave no valid credentials. Check it and its settings"
+            return f"the provider `{fields['provider']}` returned no valid credentials. Check it and its settings"
         case exceptions.InvalidConfigError() | exceptions.InfiniteLoopConfigError():
             return f"{str(error).rstrip('.')}. Correct the profile or the variables"
         case OSError():
-            return f"the credentials need {error.filename}: {error.strerror}. Correct the profile or the variables"
+            return (
+                f"cannot load credentials from {error.filename}: {error.strerror}. Correct the profile or the variables"
+            )
     return f"the credentials cannot be read ({type(error).__name__}). Test them with `aws sts get-caller-identity`"
 
 
 class _CredentialProcess(subprocess.Popen[bytes]):
-    """The program of a profile's `credential_process`. botocore would wait for it for ever, and show its output."""
+    """Runs a profile's `credential_process`. On its own, botocore would wait forever and expose the output."""
 
     def __init__(self, arguments: list[str], **_streams: int) -> None:
         self._program = arguments[0]
-        # The input of a worker belongs to its node.
+        # Do not inherit stdin, because in a worker it carries the node's messages.
         null = subprocess.DEVNULL
         super().__init__(arguments, stdin=null, stdout=subprocess.PIPE, stderr=null, process_group=0)
 
@@ -426,14 +448,15 @@ class _CredentialProcess(subprocess.Popen[bytes]):
         except subprocess.TimeoutExpired:
             with self, suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
-            problem = f"did not end within {PROCESS_TIMEOUT_S:g} s"
+            problem = f"timed out after {PROCESS_TIMEOUT_S:g} s"
         else:
             if self.returncode == 0:
                 return output, b""
-            problem = f"ended with exit code {self.returncode}"
+            problem = f"failed with exit code {self.returncode}"
         detail = f"the credential_process `{self._program}` {problem}. Run it as the same user to see why"
         raise InvalidConfiguration(detail=detail)
 
 
-# botocore creates this provider in several places, also for the source of a role, and has no option for it.
+# Patched globally, because botocore creates this provider in several places (including for a role's source
+# profile), and offers no option to customize it.
 botocore.credentials.ProcessProvider = functools.partial(botocore.credentials.ProcessProvider, popen=_CredentialProcess)

@@ -1,6 +1,6 @@
-"""Deletes many objects, and continues past those that the storage refuses to delete, as `rm -r` and restic do.
+"""Bulk deletion that continues when the storage refuses to delete individual objects, as `rm -r` and restic do.
 
-One immutable file, or one object under a legal hold, must not keep all other space from being freed.
+One immutable file, or one object under a legal hold, must not prevent all other space from being freed.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from quiesce_core.base import event_log
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import ObjectStore
 
-# A server may fail for one object only. But each such deletion is repeated for as long as an outage may last.
+# What looks like an outage may affect only one object. But each costs the full retry period, so give up soon.
 _MAX_OUTAGES_IN_ROW = 2
 
 
 class Deleter:
-    """Remembers the deletions that have failed, until `raise_failures` reports them. Any thread may use it."""
+    """Deletes objects, and collects failures until `raise_failures` reports them. Any thread may use it."""
 
     def __init__(self, objects: ObjectStore) -> None:
         self._objects = objects
@@ -30,7 +30,7 @@ class Deleter:
         self._outages_in_row = 0
 
     def delete(self, name: str) -> bool:
-        """Delete an object. Return False if that has failed. Raises RepositoryUnusable if the whole storage fails."""
+        """Delete an object, and return whether that worked. Raises RepositoryUnusable if the whole storage is down."""
         is_deleted = False
         with self.defer_failure():
             self._objects.delete(name)
@@ -39,11 +39,14 @@ class Deleter:
 
     @contextlib.contextmanager
     def defer_failure(self) -> Iterator[None]:
-        """Run a step that deletes something. Its failure is raised only if the whole storage fails."""
+        """Record a failed deletion in the `with` block for later. Raise immediately if the whole storage is down."""
         try:
             yield
         except RepositoryUnusable as error:
-            self._outages_in_row = self._outages_in_row + 1 if isinstance(error, RepositoryUnreachable) else 0
+            if isinstance(error, RepositoryUnreachable):
+                self._outages_in_row += 1
+            else:
+                self._outages_in_row = 0
             if self._outages_in_row >= _MAX_OUTAGES_IN_ROW or not is_reachable(self._objects):
                 raise
             self._record_failure(error)
@@ -55,13 +58,13 @@ class Deleter:
         if is_error(error, reasons.objects_not_deleted):
             count = int(error.fields["count"])
         else:
-            event_log.warning("an object cannot be deleted", error=error.message())
+            event_log.warning("could not delete an object", error=error.message())
         with self._lock:
             self._failure_count += count
             self._first_cause = self._first_cause or error.fields.get("detail") or error.message()
 
     def raise_failures(self) -> None:
-        """Raise ObjectsNotDeleted if any deletion has failed."""
+        """Raise ObjectsNotDeleted if any deletion failed."""
         if self._failure_count:
             raise reasons.objects_not_deleted(
                 repository=self._objects.location, count=self._failure_count, detail=self._first_cause.rstrip(".")
@@ -69,7 +72,7 @@ class Deleter:
 
 
 def is_reachable(objects: ObjectStore) -> bool:
-    """Return whether a storage still works after an error, so that it makes sense to continue with other objects."""
+    """Return whether the store still responds after an error, so that it is worth continuing with other objects."""
     try:
         objects.get_size(storage.FORMAT)
     except (QuiesceError, FileNotFoundError):

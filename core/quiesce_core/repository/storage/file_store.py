@@ -1,7 +1,7 @@
-"""Keeps the objects of a repository in one file. Format: docs/formats/snapshot-file.md.
+"""The object store inside a snapshot file. Format: docs/formats/snapshot-file.md.
 
-The objects follow each other, and a directory at the end lists them. So the file is written in one pass, and a reader
-fetches only the ranges that it needs.
+The objects are stored back to back, followed by a directory that lists them. This allows the file to be written in
+one pass, and a reader to fetch only the ranges that it needs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quiesce_core.snapshot.containers import MAX_SEALED_BYTES, MalformedObject, 
 
 _MAGIC = b"QSF\x01"
 _ZIP_MAGIC = b"PK\x03\x04"
-# Length of the directory, magic.
+# The last bytes of the file: the length of the directory, and _TAIL_MAGIC.
 _TAIL = struct.Struct(">I4s")
 _TAIL_MAGIC = b"QSX\x01"
 _FORMAT = 1
@@ -42,17 +42,18 @@ class _Directory(msgspec.Struct, frozen=True):
 
 
 class FileStore:
-    """The `ObjectStore` in one file. Several threads may read it. The file is closed when the store is collected.
+    """An `ObjectStore` in a single file. Reads are thread-safe. The file is closed on garbage collection.
 
     Args:
         path: the file to read.
-        location: its name in errors.
-        output: the same file, empty and open for writing. `put_if_absent` appends to it, until `write_directory`.
+        location: the file name to show in errors.
+        output: to create a store, the same file, empty and open for writing. `put_if_absent` appends to it until
+            `write_directory` is called.
 
     Raises:
-        FileUnusable: the file cannot be read, or is no snapshot file.
+        FileUnusable: the file cannot be read, or is not a snapshot file.
         OrientDbBackupFile: it is a zip archive.
-        DamagedSnapshotFile: it is cut, or its directory was changed.
+        DamagedSnapshotFile: it is truncated, or its directory is corrupt.
     """
 
     def __init__(self, path: Path, location: str, output: BinaryIO | None = None) -> None:
@@ -62,7 +63,7 @@ class FileStore:
         self._objects: dict[str, tuple[int, int]] = {}
         self._end = 0
         with self._translate_read_errors():
-            # A FIFO must not block.
+            # Without O_NONBLOCK, opening a FIFO would hang.
             self._descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             weakref.finalize(self, os.close, self._descriptor)
             file_stat = os.fstat(self._descriptor)
@@ -78,8 +79,9 @@ class FileStore:
         start = self._read(0, len(_MAGIC))
         if start == _ZIP_MAGIC:
             raise reasons.orient_db_backup_file(file=self.location)
+        # The last byte of the magic is the format version.
         if len(start) == len(_MAGIC) and start[:-1] == _MAGIC[:-1] and start != _MAGIC:
-            detail = f"it has version {start[-1]} of the format, and this software knows {_MAGIC[-1]}. Upgrade Quiesce"
+            detail = f"it has format version {start[-1]}, but only version {_MAGIC[-1]} is supported. Upgrade Quiesce"
             raise FileUnusable(file=self.location, detail=detail)
         if not _MAGIC.startswith(start):
             detail = (
@@ -89,11 +91,12 @@ class FileStore:
             raise FileUnusable(file=self.location, detail=detail)
 
     def _read_directory(self, file_bytes: int) -> None:
+        """Load and validate the directory at the end of the file. Object offsets follow from the listed sizes."""
         tail = self._read(max(file_bytes - _TAIL.size, len(_MAGIC)), _TAIL.size)
         length, magic = _TAIL.unpack(tail) if len(tail) == _TAIL.size else (0, b"")
         start = file_bytes - _TAIL.size - length
         if magic != _TAIL_MAGIC or length > MAX_SEALED_BYTES or start < len(_MAGIC):
-            raise self.build_damage_error(f"it is incomplete: no directory is at the end of its {file_bytes:,} bytes")
+            raise self.build_damage_error(f"it is incomplete: it ends after {file_bytes:,} bytes without a directory")
         try:
             entries = unseal_json_as(_Directory, self._read(start, length), _FORMAT).objects
         except MalformedObject as error:
@@ -101,18 +104,18 @@ class FileStore:
         self._end = len(_MAGIC)
         for entry in entries:
             if entry.name in self._objects or not is_object_name(entry.name):
-                raise self.build_damage_error("its directory has an invalid name, or a name twice")
+                raise self.build_damage_error("its directory contains an invalid or duplicate name")
             self._objects[entry.name] = self._end, entry.size
             self._end += entry.size
         if self._end != start:
             raise self.build_damage_error(f"its objects should end at byte {self._end:,}, but end at byte {start:,}")
 
     def build_damage_error(self, detail: str) -> QuiesceError:
-        """Return the error for this file."""
+        """Return a DamagedSnapshotFile error for this file."""
         return reasons.damaged_snapshot_file(file=self.location, detail=detail)
 
     def to_stored_name(self, name: str) -> str:
-        """Return the name."""
+        """Return the name unchanged."""
         return name
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
@@ -147,23 +150,25 @@ class FileStore:
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
         """Return a whole object of at most `limit` bytes."""
         if (size := self.get_size(name)) > limit:
-            detail = f"it is {size} bytes long, more than {limit}"
+            detail = f"it is {size} bytes long, but the limit is {limit}"
             raise DamagedObject(object=name, repository=self.location, detail=detail)
         return self.get_range(name, 0, size)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object. It is shorter if the object ends earlier."""
+        """Return a byte range of an object, truncated at the end of the object."""
         length = min(length, self.get_size(name) - offset)
-        return self._read(self._objects[name][0] + offset, length) if length > 0 else b""
+        object_start, _ = self._objects[name]
+        return self._read(object_start + offset, length) if length > 0 else b""
 
     def get_size(self, name: str) -> int:
         """Return the length of an object in bytes."""
         if name not in self._objects:
             raise FileNotFoundError(name)
-        return self._objects[name][1]
+        _, size = self._objects[name]
+        return size
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
-        """Yield the objects below `prefix/`. An empty prefix gives all of them."""
+        """Yield the objects under `prefix/`, or all objects if the prefix is empty."""
         for name, (_, size) in self._objects.items():
             if not prefix or name.startswith(f"{prefix}/"):
                 yield ObjectInfo(name, size)
@@ -174,7 +179,7 @@ class FileStore:
         return list({name.partition("/")[0] for name in names if "/" in name})
 
     def list_archived_objects(self, prefix: str) -> set[str]:  # noqa: ARG002
-        """Return nothing: a file has no archive classes."""
+        """Return an empty set, because a file has no storage classes."""
         return set()
 
     def _refuse_change(self, *_arguments: object, **_keywords: object) -> NoReturn:

@@ -1,12 +1,12 @@
-"""What this process knows about its link to a repository: how fast the link is, and which requests wait for it.
+"""Tracks this process's link to a repository: its measured bandwidth, and the requests that are pending on it.
 
-All stores of a process share one `Link` for each repository. It answers two questions:
+All stores in a process share one `Link` per repository. It answers two questions:
 
-* **How many transfers may run at the same time, and how long may an upload take?** One connection to a distant bucket
-  is slow, so several are needed. But on a slow link, parallel transfers only delay each other, and an interruption
-  loses all of them. `Channel` decides from the measured rate.
-* **Is the work slow, waiting for an outage to end, or hanging?** `Link.find_wait` tells, so that a job does not have to
-  guess from the time since its last progress.
+* **How many transfers may run in parallel, and how long may an upload take?** A single connection to a distant
+  bucket is slow, so several are needed. But on a slow link, parallel transfers only delay each other, and an
+  interruption loses all of them. `Channel` decides based on the measured rate.
+* **Is the work slow, waiting out an outage, or hung?** `Link.find_wait` reports which, so that a job does not have
+  to guess from the time since it last made progress.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from quiesce.v1 import node_pb2
 from quiesce_core.base.paths import is_bucket_address, strip_profile
 from quiesce_core.base.store_timeouts import get_store_timeouts
 
-# Each upload holds a pack of 32 MiB in memory, and is sent again if the process dies.
+# Each upload holds a 32 MiB pack in memory, and has to be repeated if the process dies.
 MAX_PARALLEL_UPLOADS = 6
-# The time for a smaller transfer is mostly latency. It says nothing about the rate, and it waits for no other transfer.
+# Smaller transfers are dominated by latency, so they are neither queued nor used to measure the rate.
 LARGE_TRANSFER_BYTES = 256 << 10
-# A download reports its progress, so it needs no measured rate to be safe. This much may always be in flight.
+# This much may always be downloading. That is safe without a measured rate, because downloads report progress.
 _MIN_DOWNLOAD_WINDOW_BYTES = 8 << 20
 # Half of the shortest `stall_timeout`.
 _WAIT_REPORT_INTERVAL_S = 0.5
@@ -42,17 +42,17 @@ class RepositoryWait:
     operation: str
     # The time since the operation began or, if there is a problem, since the problem began.
     elapsed_s: float
-    # The cause of an outage, for people. Empty: all requests are within their deadlines, which counts as progress.
+    # A description of the outage. Empty if all requests are within their deadlines, which is treated as progress.
     problem: str = ""
-    # True if the caller should give up, because the request cannot end by itself. A dead mount reports no error.
+    # True if the caller should give up, because the request may never return. A dead mount reports no error.
     is_overdue: bool = False
 
     def to_error(self, location: str) -> RepositoryUnreachable:
-        """Return the problem as an error of the repository at `location`."""
+        """Convert the problem to an error for the repository at `location`."""
         return RepositoryUnreachable(repository=location, detail=f"{self.operation}: {self.problem}")
 
     def to_message(self) -> node_pb2.RepositoryWait:
-        """Return the wait as workers and jobs report it."""
+        """Convert to the protocol message that workers and jobs report."""
         return node_pb2.RepositoryWait(
             operation=self.operation,
             elapsed_ms=round(self.elapsed_s * 1000),
@@ -65,13 +65,13 @@ class RepositoryWait:
 class _Request:
     operation: str
     started_s: float
-    # The time that the bytes of the request may take, in addition to the time for any request.
+    # The time allowed for transferring the data, on top of the normal request timeout.
     transfer_s: float = 0.0
     problem: str = ""
 
 
 class Link:
-    """The link to one repository. Any thread may use it."""
+    """The link to one repository. Instances are thread-safe."""
 
     def __init__(self, location: str) -> None:
         self.location = location
@@ -82,18 +82,19 @@ class Link:
         self.downloads = Channel(_MIN_DOWNLOAD_WINDOW_BYTES)
         # Whether the server has ever accepted a connection from this process.
         self.was_reached = False
-        # Monotonic times: when a request last gave up after a whole outage, and when an outage was last logged.
+        # The monotonic time when a request last gave up after the full retry period.
         self.gave_up_s = -math.inf
+        # The monotonic time when an outage was last logged.
         self.reported_s = -math.inf
         self._requests: set[_Request] = set()
         self._lock = threading.Lock()
 
     def track_request(self, operation: str, transfer_s: float = 0.0) -> contextlib.AbstractContextManager[None]:
-        """Count a block as one request, which may take `transfer_s` seconds longer than a request without data."""
+        """Register a pending request for the `with` block, allowing it an extra `transfer_s` seconds for its data."""
         return self._track(_Request(operation, time.monotonic(), transfer_s))
 
     def track_problem(self, operation: str, problem: str, since_s: float) -> contextlib.AbstractContextManager[None]:
-        """Count a block as the retry of a request that has failed since the monotonic time `since_s`."""
+        """Register, for the `with` block, a request that has been failing since the monotonic time `since_s`."""
         return self._track(_Request(operation, since_s, problem=problem))
 
     @contextlib.contextmanager
@@ -111,8 +112,8 @@ class Link:
 
         Args:
             hang_s: after how many seconds a request to a directory is overdue. The default is in `StoreTimeouts`.
-            since_s: ignore the requests that began before this monotonic time. They may hang for ever on a mount that
-                was replaced.
+            since_s: ignore requests that started before this monotonic time, because they may be stuck forever on
+                a mount that has since been replaced.
         """
         with self._lock:
             requests = [request for request in self._requests if request.started_s >= since_s]
@@ -122,7 +123,7 @@ class Link:
         return max(waits, key=lambda wait: (wait.is_overdue, bool(wait.problem), wait.elapsed_s), default=None)
 
     def find_outage(self, min_s: float, since_s: float = -math.inf) -> RepositoryUnreachable | None:
-        """Return the error for a pending request that has had a problem for `min_s` seconds, or None.
+        """Return the error of a pending request that has been failing for at least `min_s` seconds, or None.
 
         `since_s` is as in `find_wait`.
         """
@@ -135,8 +136,8 @@ class Link:
     def report_waits(self, on_wait: Callable[[RepositoryWait], None]) -> Iterator[None]:
         """While the block runs, call `on_wait` twice a second in another thread, if a request is pending.
 
-        A child process sends these reports to its daemon, which would otherwise take a slow link for a hanging child.
-        No call follows the end of the block.
+        A child process forwards these reports to its daemon, which would otherwise mistake a slow link for a hung
+        child. `on_wait` is never called after the block has exited.
         """
         stopped = threading.Event()
 
@@ -155,7 +156,7 @@ class Link:
 
     async def watch_waits(self, on_wait: Callable[[node_pb2.RepositoryWait | None], None]) -> None:
         """Call `on_wait` twice a second with the result of `find_wait`, until cancelled."""
-        # Imported here, because a worker starts faster without it.
+        # Imported lazily, because workers start faster without asyncio.
         import asyncio
 
         while True:
@@ -166,29 +167,29 @@ class Link:
     def _describe_request(self, request: _Request, hang_s: float) -> RepositoryWait:
         elapsed_s = time.monotonic() - request.started_s
         silent_s = elapsed_s - request.transfer_s
-        # A request to a bucket has its own deadlines, and reports a problem after it has missed one.
+        # Bucket requests have their own timeouts, and report a problem themselves when one expires.
         if self.is_bucket or silent_s < min(get_store_timeouts().silence_s, hang_s):
             return RepositoryWait(request.operation, elapsed_s, request.problem)
-        problem = f"the file system has not answered for {format_duration(elapsed_s)}. Check its mount and its server"
+        problem = f"the file system has not responded for {format_duration(elapsed_s)}. Check the mount and its server"
         return RepositoryWait(request.operation, elapsed_s, problem, is_overdue=silent_s >= hang_s)
 
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """The place of a request in the queue of a `Channel`."""
+    """A request's entry in the queue of a `Channel`."""
 
     is_in_flight: bool = False
 
 
 class Channel:
-    """One direction of a link. It admits large transfers in the order of their arrival, and measures their total rate.
+    """Admission control for one direction of a link. It admits large transfers in FIFO order, and measures their rate.
 
     The bytes in flight are limited to a window: what the link carries in `StoreTimeouts.in_flight_s`, and at least
     `min_window_bytes`. One transfer is always admitted, however large it is.
     """
 
     def __init__(self, min_window_bytes: int) -> None:
-        # The rate of all transfers together, as the latest one has measured it. None: there was no large transfer yet.
+        # The combined rate of all transfers, as measured by the latest large one. None until one has finished.
         self.bytes_per_s: float | None = None
         self._min_window_bytes = min_window_bytes
         self._queue: list[Ticket] = []
@@ -202,7 +203,7 @@ class Channel:
 
     @contextlib.contextmanager
     def join_queue(self, size: int) -> Iterator[Ticket]:
-        """Hold a place in the queue for a transfer of `size` bytes. No later transfer begins while this one waits.
+        """Hold a place in the queue for a transfer of `size` bytes. Later transfers cannot overtake it.
 
         An upload keeps its place between its attempts. Otherwise, if uploads hang, each retry would first wait for
         the deadlines of all other uploads, and the job would need many hours to give up.
@@ -222,9 +223,10 @@ class Channel:
 
     @contextlib.contextmanager
     def admit_transfer(self, ticket: Ticket, size: int) -> Iterator[None]:
-        """Wait until a transfer of `size` bytes may begin. If the block succeeds, its duration measures the rate.
+        """Wait until the ticket is first in the queue and `size` more bytes may be in flight, then run the block.
 
-        The wait needs no deadline of its own, because each transfer ahead of it has one.
+        Small transfers are admitted immediately. If the block succeeds, its duration updates the measured rate.
+        The wait needs no timeout, because every transfer ahead of it has one.
         """
         if size < LARGE_TRANSFER_BYTES:
             yield
@@ -239,7 +241,9 @@ class Channel:
         try:
             yield
             with self._changed:
-                if (alone_s := self._advance_virtual_time() - started_virtual_s) > 0:
+                # Virtual time gives the duration that the transfer would have had with the link to itself.
+                alone_s = self._advance_virtual_time() - started_virtual_s
+                if alone_s > 0:
                     self.bytes_per_s = size / alone_s
         finally:
             with self._changed:
@@ -250,21 +254,22 @@ class Channel:
                 self._changed.notify_all()
 
     def record_timeout(self, size: int, elapsed_s: float) -> None:
-        """Assume that the link has become so slow that `size` bytes need at least `elapsed_s` seconds."""
+        """Lower the measured rate after a transfer of `size` bytes timed out in `elapsed_s` seconds."""
         if size >= LARGE_TRANSFER_BYTES:
             with self._changed:
                 if self.bytes_per_s is not None:
                     self.bytes_per_s = min(self.bytes_per_s, size / elapsed_s)
 
     def estimate_transfer_s(self, size: int, max_parallel: int) -> float | None:
-        """Return the time for `size` bytes if the window is full of such transfers; None if the rate is unknown."""
+        """Estimate how long `size` bytes take if the window is full of such transfers. None if the rate is unknown."""
         if (bytes_per_s := self.bytes_per_s) is None:
             return None
         return self.count_admitted(size, max_parallel) * size / bytes_per_s
 
     def count_admitted(self, size: int, max_parallel: int) -> int:
         """Return how many transfers of `size` bytes may run at the same time."""
-        return int(min(max(self._compute_window_bytes() // max(size, 1), 1), max_parallel))
+        fitting_count = self._compute_window_bytes() // max(size, 1)
+        return int(min(max(fitting_count, 1), max_parallel))
 
     def _may_begin(self, ticket: Ticket, size: int) -> bool:
         first_waiting = next(other for other in self._queue if not other.is_in_flight)
@@ -291,7 +296,7 @@ def get_link(location: str) -> Link:
 
 
 class HangDetector:
-    """Finds requests to directories that will not end by themselves. Its caller polls it while it waits for a thread.
+    """Detects directory requests that hang, for example on a dead mount. Callers poll it while waiting for a thread.
 
     `since_s` and `hang_s` are as in `Link.find_wait`.
     """
@@ -321,7 +326,7 @@ class HangDetector:
 def report_bucket_waits(
     address: str, on_wait: Callable[[node_pb2.RepositoryWait], None]
 ) -> contextlib.AbstractContextManager[None]:
-    """Return `Link.report_waits` for a bucket. Nothing is reported for a directory, whose requests may never end."""
+    """Like `Link.report_waits` for a bucket. Nothing is reported for a directory, whose requests may hang forever."""
     if not is_bucket_address(address):
         return contextlib.nullcontext()
     return get_link(strip_profile(address)).report_waits(lambda wait: on_wait(wait.to_message()))

@@ -1,8 +1,8 @@
-"""The protection of a repository: its identity, encryption and locks, and the rules that keep them from weakening.
+"""A repository's "protection" (its id, encryption and object lock period), and the checks that prevent a downgrade.
 
-The format file states the protection, but an attacker with write access to the storage can replace that file. So
-`open_repository` compares it with two sources outside of the storage: the environment of this process, and what the
-cluster remembers.
+The format file records the protection, but an attacker with write access to the storage can replace that file.
+`open_repository` therefore compares it with two sources outside the storage: this process's environment, and the
+protection that the cluster has recorded.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce_core.base.paths import Bucket, parse_repository_address, strip_profile, supports_versions
 
 KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
-# The addresses, separated by commas, of repositories that may be plain although a key is configured.
+# A comma-separated list of the repository addresses that may be unencrypted even though a key is configured.
 PLAIN_VARIABLE = "QUIESCE_PLAIN_REPOSITORIES"
 
 
 class Protection(NamedTuple):
     """The id, encryption and locks of a repository. Without locks, `lock_days` is 0.
 
-    As an expectation, a value with an id must match exactly. A value without an id is a minimum.
+    When used as an expectation, a value with an id must match exactly, and a value without an id is a minimum.
     """
 
     id: str = ""
@@ -35,11 +35,11 @@ class Protection(NamedTuple):
 
     @classmethod
     def from_message(cls, message: RepositoryProtection) -> Protection:
-        """Return the value of a protocol message."""
+        """Convert from a protocol message."""
         return cls(message.id, message.encrypted, message.lock_days)
 
     def to_message(self) -> RepositoryProtection:
-        """Return the protocol message."""
+        """Convert to a protocol message."""
         return RepositoryProtection(id=self.id, encrypted=self.encrypted, lock_days=self.lock_days)
 
     def satisfies(self, expected: Protection) -> bool:
@@ -49,7 +49,8 @@ class Protection(NamedTuple):
         return self.encrypted >= expected.encrypted and self.lock_days >= expected.lock_days
 
     def __str__(self) -> str:
-        return format_protection(self.encrypted, self.lock_days) + (f" (id {self.id})" if self.id else "")
+        description = format_protection(self.encrypted, self.lock_days)
+        return f"{description} (id {self.id})" if self.id else description
 
 
 # The expectation that every repository meets.
@@ -59,14 +60,14 @@ ANY_PROTECTION = Protection()
 def needs_encryption(location: Path | Bucket) -> bool:
     """Return whether this process has a key configured, and the operator has not exempted the repository.
 
-    The variable counts even if its file is missing or empty: a secret that was not mounted must not disable encryption.
+    This holds even if the key file is missing or empty, because an unmounted secret must not disable encryption.
 
     Raises:
         UnsupportedAddress: the list of exempted repositories contains an invalid address.
     """
     if not os.environ.get(KEY_FILE_VARIABLE):
         return False
-    # The exemption names an address, because the storage can claim any id.
+    # Exemptions are by address and not by id, because the storage can claim any id.
     exempted = filter(str.strip, os.environ.get(PLAIN_VARIABLE, "").split(","))
     exempted_addresses = {strip_profile(_strip_bucket_time(parse_repository_address(address))) for address in exempted}
     return strip_profile(_strip_bucket_time(location)) not in exempted_addresses
@@ -80,10 +81,10 @@ def _strip_bucket_time(location: Path | Bucket) -> str:
 def check_protection(
     location: Path | Bucket, actual: Protection, expected: Protection, *, allow_plain: bool = False
 ) -> None:
-    """Check the protection that the storage claims for a repository. `allow_plain`: a recovery kit lists it as plain.
+    """Check the protection that a repository claims. Set `allow_plain` if a recovery kit lists it as unencrypted.
 
     Raises:
-        RepositoryNotEncrypted: a key is configured, and the repository is plain.
+        RepositoryNotEncrypted: a key is configured, but the repository is not encrypted.
         RepositoryChanged: the repository does not meet the expectation.
     """
     if not actual.encrypted and not allow_plain and needs_encryption(location):
@@ -95,39 +96,39 @@ def check_protection(
 
 
 def check_creatable(location: Path | Bucket, min_protection: Protection) -> None:
-    """Check that a backup or a copy may create a repository by itself. Raises RepositoryMissing with the remedy."""
+    """Check that a backup or a copy may create a repository implicitly. Otherwise raise RepositoryMissing."""
     if min_protection.encrypted or needs_encryption(location):
         # With the cluster's key alone, the snapshots would be lost together with the cluster.
-        reason = "it must be encrypted, and that needs a recovery key. Create it with"
+        reason = "it must be encrypted, which requires a recovery key. Create it with"
     elif min_protection.lock_days and not supports_versions(location):
         reason = f"it should lock snapshots for {min_protection.lock_days} days, so use an S3 bucket with object lock. "
-        reason += "To give up the locks, create it with"
+        reason += "To create it without locks, run"
     else:
         return
     raise RepositoryMissing(repository=location, detail=f"{reason} `{format_init_command(location, min_protection)}`")
 
 
 def build_missing_repository_error(location: Path | Bucket, min_protection: Protection) -> RepositoryMissing:
-    """Return the error for an address without a repository. Its remedy has the protection that is known."""
+    """Return the error for an address without a repository, with hints on how to get it back or create it."""
     if supports_versions(location):
-        first_step = (
-            "and they were deleted from a bucket with versions, add `--bucket-time TIME` to read its earlier state"
+        recovery_hint = (
+            "If its snapshots were deleted from a versioned bucket, add `--bucket-time TIME` to read its earlier state"
         )
     elif isinstance(location, Bucket):
-        first_step = "undelete its objects with the provider's tools"
+        recovery_hint = "If it previously contained snapshots, undelete its objects with the provider's tools"
     else:
-        first_step = "mount its file system first"
+        recovery_hint = "If it previously contained snapshots, mount its file system first"
     detail = (
-        f"there is no repository there. If it already had snapshots, {first_step}, or correct "
-        f"the address. Otherwise create it with `{format_init_command(location, min_protection)}`"
+        f"there is no repository at this address. Check the address. {recovery_hint}. "
+        f"Otherwise create it with `{format_init_command(location, min_protection)}`"
     )
     if supports_versions(location) and not min_protection.lock_days and not min_protection.id:
-        detail += ". Add `--lock-days` if it had locks, or gets copies of locked snapshots"
+        detail += ". Add `--lock-days` if it used object lock, or if it receives copies of locked snapshots"
     return RepositoryMissing(repository=location, detail=detail)
 
 
 def format_repair_command(location: str) -> str:
-    """Return the command that puts the format file and the keys back, if QUIESCE_KEY_FILE names the recovery kit."""
+    """Return the command that recreates the format file and key slots from the recovery kit in QUIESCE_KEY_FILE."""
     return shlex.join(("quiesce", "repository", "repair", location))
 
 

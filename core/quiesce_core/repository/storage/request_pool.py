@@ -1,4 +1,4 @@
-"""Runs the requests of a reader in parallel. A request to a bucket takes some 30 ms, however small its object is."""
+"""Runs repository requests in parallel to hide their latency, which is about 30 ms for even the smallest object."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ Request = TypeVar("Request")
 Result = TypeVar("Result")
 
 _HANG_POLL_S = 1.0
-# With this many, a thousand small objects take less than a second.
+# With this many parallel requests, a thousand small objects take less than a second.
 PARALLEL_SMALL_REQUESTS = 48
-# The read-ahead grows with each result, so that a search that ends early has not occupied a slow link for minutes.
+# Read-ahead starts small and grows, so that a search that stops early does not occupy a slow link for minutes.
 _FIRST_READ_AHEAD_BYTES = 1 << 20
 MAX_READ_AHEAD_BYTES = 32 << 20
 
 
 class RequestPool(Generic[Request, Result]):
-    """Runs requests in their order, `parallel` at a time.
+    """A pool of up to `parallel` daemon threads that start requests in FIFO order.
 
-    A process waits for the threads of a ThreadPoolExecutor before it ends, so a dead mount or an outage of a
-    bucket would block Ctrl-C.
+    ThreadPoolExecutor is unsuitable, because Python joins its threads at exit. A dead mount or a bucket outage
+    would then block Ctrl-C.
     """
 
     def __init__(self, run: Callable[[Request], Result], parallel: int, thread_name: str) -> None:
@@ -52,22 +52,24 @@ class RequestPool(Generic[Request, Result]):
         """Return the result of a request that uses the repositories at `locations`, however long it takes.
 
         Raises:
-            RepositoryUnreachable: a repository is a directory that hangs. A request to a bucket ends by itself.
+            RepositoryUnreachable: a directory repository hangs. Bucket requests time out on their own.
         """
         if not future.done():
             self.wait_for_any([future], *locations)
         return future.result()
 
     def wait_for_any(self, futures: Collection[Future[Result]], *locations: str) -> set[Future[Result]]:
-        """Return the requests that have ended, as soon as there is one. Raises the errors of `wait_for_result`."""
+        """Wait until a future is done, and return all that are. Raises the same errors as `wait_for_result`."""
         detector = HangDetector(locations, self._created_s)
-        while not (ended := wait(futures, _HANG_POLL_S, FIRST_COMPLETED).done):
+        while True:
+            done = wait(futures, _HANG_POLL_S, FIRST_COMPLETED).done
+            if done:
+                return done
             if (hang := detector.find_hang()) is not None:
                 raise hang
-        return ended
 
     def close(self) -> None:
-        """Drop the requests that have not begun. The threads end after the others."""
+        """Discard the queued requests. Each thread exits once its current request has finished."""
         self._closed = True
         for _ in range(self._thread_count):
             self._queue.put(None)
@@ -90,10 +92,13 @@ def run_ahead(
     *,
     parallel: int = PARALLEL_SMALL_REQUESTS,
 ) -> Generator[Result]:
-    """Yield the results of requests in their order, while the next ones run. Each request comes with its size in bytes.
+    """Yield `run(request)` for each (request, size in bytes) in order, while later requests run in the background.
+
+    Read-ahead is limited both in the number of requests and in bytes. The byte limit starts small and grows as
+    results are consumed, so little is wasted if the caller stops early.
 
     Raises:
-        RepositoryUnreachable: the repository at `location` does not answer.
+        RepositoryUnreachable: the repository at `location` does not respond.
     """
     pool = RequestPool(run, parallel, "read-ahead")
     pending: deque[tuple[Future[Result], int]] = deque()

@@ -1,10 +1,10 @@
-"""The only retry loop for requests to a bucket. The retries of obstore and botocore are switched off.
+"""The retry loop for all bucket requests. The built-in retries of obstore and botocore are disabled.
 
-A request is repeated after each transient failure, with exponential backoff and jitter, until it has failed for the
-time that its `RetryLimit` allows. The last attempt begins after this time, so a shorter outage never fails a request.
+Transient failures are retried with exponential backoff and jitter, until the request has been failing for as long
+as its `RetryLimit` allows. The last attempt starts after that period, so a shorter outage never fails a request.
 
-obstore does not report the progress of a create-only upload. So an upload cannot fail on silence, as a download does.
-`UploadDeadline` gives it a deadline from its size and the measured rate instead.
+Downloads time out when no data arrives. That is not possible for uploads, because obstore does not report the
+progress of a create-only upload. Instead, `UploadDeadline` derives a timeout from the size and the measured rate.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 # Commands show these messages on the terminal, and daemons write them to their log.
 log = logging.getLogger("quiesce.repository")
 
-# Most failures end with the next attempt, and are not worth a message.
+# Most failures are resolved by the next attempt, and are not worth logging.
 _FIRST_REPORT_S = 2.0
 _REPORT_INTERVAL_S = 30.0
 # An upload may take this many times longer than expected, because a backup, a copy and the archiver share one link.
@@ -40,32 +40,33 @@ _UPLOAD_MARGIN = 3.0
 
 @dataclass(eq=False)
 class TransientFailure(Exception):
-    """An attempt has failed, and a later one may succeed. Its `__cause__` is the error of the library."""
+    """An attempt failed, but a retry may succeed. `__cause__` is the library's error."""
 
-    # The cause and the remedy, for people.
+    # The cause and the remedy, as shown to the user.
     problem: str
     is_timeout: bool = False
     # False if the server did not even accept a connection.
     is_connected: bool = True
-    # The pause that the server has asked for with the header Retry-After.
+    # The delay that the server requested in its Retry-After header.
     retry_after_s: float = 0.0
 
 
 class Retrier:
-    """Makes the attempts of one request. `operation` describes the request in messages."""
+    """Runs one request with retries. `operation` describes the request in messages."""
 
     def __init__(self, link: Link, operation: str, limit: RetryLimit) -> None:
         self.operation = operation
         self._link = link
         self._limit = limit
         self._timeouts = get_store_timeouts()
-        # The failures since the last progress, and the time that they have taken.
+        # The number of failures since the last progress, and how much of the retry period they have used.
         self._failure_count = 0
         self._outage_s = 0.0
         self._outage_began_s = 0.0
         self._attempt_began_s = 0.0
         self._has_reported = False
-        # The outage may be that of another repository: a copy whose source has failed cleans up in its target.
+        # Whether we are cleaning up after Ctrl-C or an outage. The outage may be in another repository: a copy
+        # whose source fails cleans up in its target.
         self._is_cleanup = isinstance(sys.exception(), KeyboardInterrupt | RepositoryUnreachable)
         # Shows the latest failure in `Link.find_wait`, until the request makes progress.
         self._visible_problem = contextlib.ExitStack()
@@ -74,11 +75,11 @@ class Retrier:
 
     @property
     def is_retry(self) -> bool:
-        """Whether the previous attempt has failed."""
+        """Whether the previous attempt failed."""
         return self._failure_count > 0
 
     def run(self, attempt: Callable[[], Result]) -> Result:
-        """Call `attempt` until it raises no TransientFailure.
+        """Call `attempt`, retrying whenever it raises TransientFailure, and return its result.
 
         Raises:
             RepositoryUnreachable: the outage is longer than the limit.
@@ -96,63 +97,68 @@ class Retrier:
                     return result
 
     def begin_upload(self, deadline: UploadDeadline) -> float:
-        """Return the timeout in seconds for the upload that the current attempt begins now."""
+        """Mark the current attempt as an upload, and return its timeout in seconds."""
         self._deadline = deadline
         if not deadline.was_missed:
-            # The upload may take many minutes, and one reset or refusal does not suggest that it will fail.
+            # Stop reporting the last failure. The upload may take minutes, and one reset does not mean it will fail.
             self._visible_problem.close()
         return deadline.choose_timeout_s()
 
     def record_progress(self) -> None:
-        """End the outage, because a part of the answer has arrived, which the next attempt will not ask for again."""
+        """Reset the outage state, because data arrived that a retry would not have to request again."""
         self._link.was_reached = True
         self._link.gave_up_s = -math.inf
         if self._has_reported:
             outage = format_duration(time.monotonic() - self._outage_began_s)
-            log.warning("Repository %s answers again after %s.", self._link.location, outage)
+            log.warning("Repository %s is reachable again after %s.", self._link.location, outage)
         self._has_reported = False
         self._failure_count = 0
         self._outage_s = 0.0
         self._visible_problem.close()
 
     def _pause_or_give_up(self, failure: TransientFailure) -> None:
+        """Report a failed attempt and sleep before the next, or raise RepositoryUnreachable at the retry limit.
+
+        An upload that timed out is retried even past the limit, as long as its deadline can still be extended.
+        """
         self._link.was_reached |= failure.is_connected
         limit_s = self._choose_limit_s()
         can_extend = failure.is_timeout and self._deadline is not None and self._deadline.extend()
         if self._outage_s >= limit_s and not can_extend:
             raise self._give_up(failure, limit_s) from failure.__cause__
+
         self._count_failure(failure, can_extend=can_extend)
         self._visible_problem.close()
         self._visible_problem.enter_context(
             self._link.track_problem(self.operation, failure.problem, self._outage_began_s)
         )
         self._report_outage(failure, limit_s)
+
         pause_s = min(self._choose_pause_s(failure), max(limit_s - self._outage_s, 0.0))
-        event_log.debug(
-            "repeating a request", operation=self.operation, pause_s=f"{pause_s:.1f}", error=failure.problem
-        )
+        event_log.debug("retrying a request", operation=self.operation, pause_s=f"{pause_s:.1f}", error=failure.problem)
         sleep(pause_s)
         self._outage_s += pause_s
 
     def _choose_limit_s(self) -> float:
+        """Return for how many seconds of outage this request is retried."""
         timeouts = self._timeouts
         has_probably_wrong_address = self._limit is RetryLimit.COMMAND and not self._link.was_reached
-        # After a failure or Ctrl-C, the work removes its notes from the repository. That must not delay its end by
-        # another whole outage, because the notes also expire by themselves.
+        # After a failure or Ctrl-C, a job removes its markers from the repository. That is not worth another full
+        # retry period, because the markers also expire on their own.
         has_just_given_up = time.monotonic() - self._link.gave_up_s < timeouts.short_outage_s
         if self._limit is RetryLimit.CALL or has_probably_wrong_address or has_just_given_up or self._is_cleanup:
             return min(timeouts.short_outage_s, timeouts.outage_s)
         return timeouts.outage_s
 
     def _count_failure(self, failure: TransientFailure, *, can_extend: bool) -> None:
-        """Add the part of a failed attempt to the outage during which the link was certainly not usable."""
+        """Charge a failed attempt to the outage, counting only the time when the link was certainly unusable."""
         now_s = time.monotonic()
         if not self._failure_count:
             self._outage_began_s = now_s
         if failure.is_timeout and self._deadline is not None and not can_extend:
             self._outage_s += self._deadline.timeout_s
         elif failure.is_timeout or self._failure_count:
-            # A long attempt has mostly transferred data, or waited for its turn.
+            # Cap the time, because a long attempt spent most of it transferring data or waiting in the queue.
             self._outage_s += min(now_s - self._attempt_began_s, self._timeouts.silence_s)
         self._failure_count += 1
 
@@ -160,11 +166,11 @@ class Retrier:
         """Return a pause with "equal jitter", as in Brooker, "Exponential Backoff and Jitter" (2015)."""
         doublings = min(self._failure_count - 1, 32)
         backoff_s = min(self._timeouts.first_pause_s * 2.0**doublings, self._timeouts.max_pause_s)
-        return max(random.uniform(backoff_s / 2, backoff_s), failure.retry_after_s)  # noqa: S311 - it is no secret
+        return max(random.uniform(backoff_s / 2, backoff_s), failure.retry_after_s)  # noqa: S311 - not a secret
 
     def _report_outage(self, failure: TransientFailure, limit_s: float) -> None:
         now_s = time.monotonic()
-        # The caller of a short request gets the error soon enough.
+        # With the short retry limit of a call, the caller receives the error soon anyway.
         if self._limit is RetryLimit.CALL or self._outage_s < _FIRST_REPORT_S:
             return
         if now_s - self._link.reported_s < _REPORT_INTERVAL_S:
@@ -173,7 +179,7 @@ class Retrier:
         self._has_reported = True
         remaining = format_duration(max(limit_s - self._outage_s, 1.0))
         log.warning(
-            "Waiting for repository %s: %s: %s. Retrying for %s more.",
+            "Waiting for repository %s: %s: %s. Retrying for another %s.",
             self._link.location,
             self.operation,
             failure.problem,
@@ -186,15 +192,15 @@ class Retrier:
             self._link.gave_up_s = now_s
         detail = f"{self.operation}: {failure.problem}"
         if self._failure_count:
-            detail += f". The request was repeated for {format_duration(now_s - self._outage_began_s)}"
+            detail += f". The request was retried for {format_duration(now_s - self._outage_began_s)}"
         return RepositoryUnreachable(repository=self._link.location, detail=detail)
 
 
 class UploadDeadline:
-    """The time that the attempts to upload `size` bytes may take.
+    """Chooses the timeout for each attempt to upload `size` bytes.
 
-    obstore has a timeout only for each client, and each client has its own connections. So the timeouts are rounded up
-    to `silence_s` times a power of two, and a process needs only a few clients.
+    In obstore, timeouts are set per client, and each client has its own connections. Timeouts are therefore rounded
+    up to `silence_s` times a power of two, so that a process needs only a few clients.
     """
 
     def __init__(self, link: Link, size: int) -> None:
@@ -223,14 +229,14 @@ class UploadDeadline:
         return self.timeout_s
 
     def extend(self) -> bool:
-        """Give the next attempt more time after a timeout. Return False if the slowest link would have had enough."""
+        """Double the timeout for the next attempt. Return False if it was already enough for the slowest link."""
         self._link.uploads.record_timeout(self._size, self.timeout_s)
         self._min_timeout_s = 2 * self.timeout_s
         return self.timeout_s < self._max_timeout_s
 
     def _round_up(self, transfer_s: float) -> float:
         timeout_s = self._timeouts.silence_s
-        # Half of the silence is left for the server to store the object and to answer.
+        # Allow half of `silence_s` for the server to store the object and respond.
         while timeout_s < transfer_s + self._timeouts.silence_s / 2:
             timeout_s *= 2
         return timeout_s

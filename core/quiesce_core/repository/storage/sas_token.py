@@ -1,6 +1,6 @@
-"""Reads the shared access signature (SAS) with which a process uses Azure, and the time at which it expires.
+"""Reads this process's Azure shared access signature (SAS token), and its expiry time.
 
-This file imports no library for buckets, because each daemon reports that time in its status.
+This module must not import the bucket libraries, because every daemon uses it to report the expiry in its status.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from quiesce.errors import InvalidConfiguration
 
 SAS_VARIABLE = "AZURE_STORAGE_SAS_TOKEN"
 SAS_FILE_VARIABLE = "AZURE_STORAGE_SAS_TOKEN_FILE"
-# These come before a SAS token.
+# These take precedence over a SAS token.
 KEY_VARIABLES = ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY")
-# The status of a node is read many times per second.
+# The token file is cached for this long, because a node's status is read many times per second.
 _STATUS_RELOAD_S = 5
 
 
@@ -28,16 +28,17 @@ def read_sas_file(path: str) -> str:
     try:
         token = Path(path).read_text(errors="replace").strip()
     except OSError as error:
-        raise InvalidConfiguration(detail=f"{SAS_FILE_VARIABLE} must name a readable file: {error.strerror}") from None
+        detail = f"{SAS_FILE_VARIABLE} must point to a readable file: {error.strerror}"
+        raise InvalidConfiguration(detail=detail) from None
     if not token:
-        raise InvalidConfiguration(detail=f"{SAS_FILE_VARIABLE} names an empty file. Write the token to it")
+        raise InvalidConfiguration(detail=f"{SAS_FILE_VARIABLE} points to an empty file. Write the token to it")
     return token
 
 
 def parse_sas_expiry_ms(token: str) -> int:
-    """Return when a token expires, in Unix milliseconds. 0: not known, for example with a stored access policy."""
+    """Return a token's expiry in Unix milliseconds, or 0 if unknown (for example, with a stored access policy)."""
     fields = dict(parse_qsl(token.removeprefix("?")))
-    # A user delegation token also ends with the key that has signed it.
+    # A user delegation token also expires when its signing key does (`ske`).
     times_ms = (_parse_time_ms(fields.get(name, "")) for name in ("se", "ske"))
     return min(filter(None, times_ms), default=0)
 
@@ -64,5 +65,5 @@ def _read_file_expiry_ms(path: str, _period: int) -> int:
     try:
         return parse_sas_expiry_ms(read_sas_file(path))
     except InvalidConfiguration:
-        # Each request to the repository reports this.
+        # Every request to the repository reports this error anyway.
         return 0

@@ -1,9 +1,10 @@
-"""The storage that a repository needs: whole objects that are written once, under names with `/`.
+"""The object store interface that repositories are built on, and its implementation for a directory.
 
-`DirectoryStore` keeps them as files. Each is written to a temporary file, synced, and then linked to its name.
-`BucketStore` in bucket.py keeps them in a bucket, and `FileStore` in file_store.py in one file.
+A store holds write-once objects under slash-separated names. `DirectoryStore` keeps them as files: each is written
+to a temporary file, synced, and then hard-linked to its final name. The other implementations are `BucketStore` in
+bucket.py and `FileStore` in file_store.py.
 
-The names of the objects are here too. Format: docs/formats/repository.md.
+This module also defines how objects are named. Format: docs/formats/repository.md.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from quiesce_core.base.durable_files import AtomicFile, fsync, make_directories
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
-# A folder with more objects does not belong to a repository that this software created.
+# A sanity limit: no folder in a repository created by Quiesce contains more objects.
 MAX_LISTED_OBJECTS = 1_000_000
 
 
 class ObjectInfo(NamedTuple):
     """An object in a listing.
 
-    `size` is in bytes. `modified_ms` is the time of its creation in Unix milliseconds, on the clock of the storage.
-    `version` changes whenever the object does; empty: unknown.
+    `size` is in bytes. `modified_ms` is the creation time in Unix milliseconds, by the storage's clock. `version`
+    changes whenever the object does, and is empty if unknown.
     """
 
     name: str
@@ -46,38 +47,38 @@ class ObjectInfo(NamedTuple):
 
 
 class ObjectStore(Protocol):
-    """A storage for objects. Its contents are not trusted.
+    """A store of named objects. Its contents are untrusted.
 
-    Every method may raise RepositoryUnusable. The methods that read raise FileNotFoundError if the object does not
-    exist. They raise DamagedObject if it cannot be read, is not a regular object, or is too long.
+    Every method may raise RepositoryUnusable. Reads raise FileNotFoundError if the object does not exist, and
+    DamagedObject if it is unreadable, is not a regular object, or is too large.
     """
 
     @property
     def location(self) -> str:
-        """The location of the storage, as messages show it to users."""
+        """The storage location, for display in messages."""
 
     def to_stored_name(self, name: str) -> str:
-        """Return the name that an object has in the storage, as messages show it to users."""
+        """Return the name under which an object is actually stored. Messages show this name."""
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
-        """Store a whole object durably, or nothing. Return False, without any change, if the name is taken.
+        """Create an object atomically and durably. If the name already exists, change nothing and return False.
 
         Raises:
             RepositoryFull: there is not enough free space.
         """
 
     def replace(self, name: str, data: bytes) -> None:
-        """Store a whole object durably in the place of a damaged one. At any time, one of the two exists.
+        """Overwrite an object atomically and durably. Raises the same errors as `put_if_absent`.
 
-        Use this only if the name determines the content, as for packs, or if a lost update does no harm, as for the
-        report of a standby. Other processes may do the same at this moment. It raises the errors of `put_if_absent`.
+        Other processes may overwrite it concurrently. So use this only if the name determines the content, as for
+        a damaged pack, or if a lost update is harmless, as for a standby report.
         """
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
-        """Return a whole object of at most `limit` bytes. The default is for sealed JSON."""
+        """Return an entire object of at most `limit` bytes. The default is the size limit of sealed JSON."""
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object. It is shorter if the object ends earlier."""
+        """Return a byte range of an object, truncated at the end of the object."""
 
     def get_size(self, name: str) -> int:
         """Return the length of an object."""
@@ -86,75 +87,76 @@ class ObjectStore(Protocol):
         """Yield the objects below `prefix/` in any order, including damaged ones."""
 
     def list_folders(self, prefix: str) -> list[str]:
-        """Return the names of the folders directly below `prefix/`. A folder may have no objects."""
+        """Return the names of the folders directly under `prefix/`, which may include empty folders."""
 
     def list_archived_objects(self, prefix: str) -> set[str]:
-        """Return the names of the objects below `prefix/` that the storage has archived, even if they are thawed."""
+        """Return the names of the objects under `prefix/` in an archive storage class, even if they are thawed."""
 
     def delete(self, name: str) -> None:
-        """Remove an object durably. It is no error if it does not exist. Its absence is then durable, too."""
+        """Delete an object if it exists. In either case, its absence is durable afterwards."""
 
     def check_initializable(self) -> None:
-        """Check that a new repository can begin here: it is empty, and `put_if_absent` overwrites nothing."""
+        """Check that a repository can be created here: the store is empty, and `put_if_absent` never overwrites."""
 
     def check_writable(self) -> None:
-        """Write something and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
+        """Create and delete a probe object. Raises RepositoryUnusable or RepositoryFull if that fails."""
 
     def remove_stale_temp_files(self, now_s: float) -> None:
-        """Remove the files that dead writers have left. `now_s` is Unix time in seconds."""
+        """Remove temporary files left behind by crashed writers. `now_s` is Unix time in seconds."""
 
     def abort_writes(self) -> None:
-        """Remove what this process is writing. Call this before the process ends in the middle of a write."""
+        """Discard this process's unfinished writes. Call this before exiting in the middle of a write."""
 
 
-# The end of the error for an address that is neither empty nor a repository.
+# The end of the error message for an address that is neither empty nor a repository.
 NOT_A_REPOSITORY_HINT = (
-    "and is not a repository. If a repository has lost its `format.json`, its recovery kit puts it back. "
-    "A new repository needs an empty address"
+    "and is not a repository. If a repository has lost its `format.json`, restore the file from its recovery kit. "
+    "To create a new repository, use an empty location"
 )
 _TEMP_SUFFIX = ".part"
-# Longer than the upload of one object, and than the difference between the clocks of machines that share a file system.
+# Must exceed the time to write one object, and the clock skew between machines that share the file system.
 TEMP_FILE_GRACE_S = 24 * 3600.0
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-# A node may write its log to the same disk, and each of its clients waits for that. So a large object is written in
-# parts with pauses. Without them, the p99 latency of clients doubled during the upload of a pack.
+# A node may keep its log on the same disk, where clients wait for every write. Large objects are therefore written
+# in chunks with pauses in between. Without the pauses, writing a pack doubled the clients' p99 latency.
 _SYNC_CHUNK_BYTES = 256 << 10
-# Without clients, the parts are larger. A client that arrives waits for one of them at most.
+# The chunk size when no clients are waiting. A newly arriving client is delayed by one chunk at most.
 _IDLE_SYNC_CHUNK_BYTES = 4 << 20
-# The pause after a part, relative to the time for the part. The limit keeps slow disks from getting much slower.
+# The pause after a chunk, as a multiple of its write time. The cap keeps slow disks from getting much slower.
 _PAUSE_FACTOR = 3.0
 _MAX_PAUSE_S = 0.003
 # Errors of link(2) on file systems without hard links.
 _NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
-# Each part of an object's name. Other files in a repository are not objects.
+# A valid component of an object name. Files with other names are not objects.
 _NAME_COMPONENT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*")
-# The maximum number of folders in the name of an object: changes/CLUSTER/GROUP/….changes
+# The deepest object names have three folders: changes/CLUSTER/GROUP/….changes
 _MAX_FOLDER_DEPTH = 3
 _NOFOLLOW_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
-# Errors that concern one object; after any other, the whole repository counts as unusable.
+# Errors that affect a single object. Any other error makes the whole repository unusable.
 _DAMAGE_BY_ERRNO = {
-    errno.ELOOP: "it is a symbolic link, or lies behind one",
+    errno.ELOOP: "it is a symbolic link, or its path contains one",
     errno.ENXIO: "it is not a regular file",
-    errno.EACCES: "this user may not read it",
-    errno.EIO: "the disk cannot read it",
+    errno.EACCES: "this user does not have permission to read it",
+    errno.EIO: "the disk reported an I/O error",
 }
 # Entries that exist in a new file system.
 _IGNORED_ENTRIES = frozenset(("lost+found",))
 # A little more than the size of a manifest. With less free space, a backup fails before any node is drained.
 PROBE_BYTES = 1 << 20
-# Deletions write notes first, so a file holds back space for them: enough to list about 15,000 unused objects.
+# Deleting data requires writing markers first, which must work even on a full disk. The ballast file reserves
+# space for them: enough to list about 15,000 unused objects.
 BALLAST_FILE = ".ballast"
 _BALLAST_BYTES = 4 << 20
 _BALLAST_DISK_SHARE = 1 / 16
-# What a note needs besides its bytes: whole blocks, and new folders.
-_NOTE_OVERHEAD_BYTES = 16 << 10
+# The disk space that a marker needs on top of its size, for whole blocks and new folders.
+_MARKER_OVERHEAD_BYTES = 16 << 10
 FILE_TIME_RESOLUTION_S = 2.0
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 
 
 class DirectoryStore:
-    """The storage in one directory. Many processes and threads may write to it at the same time.
+    """An `ObjectStore` in a directory. It is safe for concurrent use by threads and processes.
 
     `has_waiting_clients` returns whether clients may be waiting for the same disk. If not, large objects are written
     faster.
@@ -173,11 +175,14 @@ class DirectoryStore:
         return str(self.root)
 
     def to_stored_name(self, name: str) -> str:
-        """Return the name."""
+        """Return the name unchanged."""
         return name
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
-        """Write an object durably. Return False if the name is taken. Readers never see a part of an object."""
+        """Create an object atomically and durably. Return False if the name already exists.
+
+        If the disk is full, the markers that retention needs may use the space reserved by the ballast file.
+        """
         folder = name.partition("/")[0]
         if folder in (PACKS, TABLES, CHANGES):
             self._refill_ballast()
@@ -185,19 +190,19 @@ class DirectoryStore:
             try:
                 return self._write_object(name, data, overwrite=False)
             except RepositoryFull:
-                # In small steps, because whatever has filled the disk may take all that is released.
-                if folder not in _PRUNING_FOLDERS or not self._release_ballast(len(data) + _NOTE_OVERHEAD_BYTES):
+                # Release only what is needed, because whatever filled the disk may take all the space we free.
+                if folder not in _PRUNING_FOLDERS or not self._release_ballast(len(data) + _MARKER_OVERHEAD_BYTES):
                     raise
 
     def _refill_ballast(self) -> None:
-        """Give the ballast its size, or raise RepositoryFull. So new data never takes the space of the notes."""
+        """Grow the ballast to its full size or raise RepositoryFull, so that new data never uses the reserved space."""
         try:
             with self._open_ballast() as (descriptor, size):
                 full_size = min(_BALLAST_BYTES, int(shutil.disk_usage(self.root).total * _BALLAST_DISK_SHARE))
                 if size < full_size and sys.platform == "linux":
                     os.posix_fallocate(descriptor, 0, full_size)
         except OSError as error:
-            # A file system that cannot keep a ballast still takes backups.
+            # Ignore other errors, so that backups still work on file systems that do not support a ballast.
             if error.errno in _DISK_FULL_ERRNOS:
                 raise self._translate_os_error(error, "reserving space for deletions") from error
 
@@ -222,7 +227,7 @@ class DirectoryStore:
             os.close(descriptor)
 
     def replace(self, name: str, data: bytes) -> None:
-        """Write an object durably in the place of a damaged one."""
+        """Atomically and durably overwrite an object."""
         self._write_object(name, data, overwrite=True)
 
     def _write_object(self, name: str, data: bytes, *, overwrite: bool) -> bool:
@@ -247,11 +252,11 @@ class DirectoryStore:
         """Return a whole object of at most `limit` bytes."""
         with self._open_object(name) as (descriptor, size):
             if size > limit:
-                raise self._build_damage_error(name, f"it is {size} bytes long, more than {limit}")
+                raise self._build_damage_error(name, f"it is {size} bytes long, but the limit is {limit}")
             return read_range(descriptor, 0, size)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object. It is shorter if the object ends earlier."""
+        """Return a byte range of an object, truncated at the end of the object."""
         with self._open_object(name) as (descriptor, size):
             return read_range(descriptor, offset, min(length, size))
 
@@ -285,11 +290,11 @@ class DirectoryStore:
         return []
 
     def list_archived_objects(self, prefix: str) -> set[str]:  # noqa: ARG002
-        """Return nothing: a directory has no archive classes."""
+        """Return an empty set, because a directory has no storage classes."""
         return set()
 
     def _walk_files(self, folder: str, suffix: str = "") -> Iterator[tuple[str, os.stat_result]]:
-        """Yield the names and states of the files below a folder whose names end with `suffix`."""
+        """Recursively yield (name, stat result) for the files under `folder` whose names end with `suffix`."""
         with (
             contextlib.suppress(FileNotFoundError),
             self._open_nofollow(self._split_name(folder)) as descriptor,
@@ -306,16 +311,16 @@ class DirectoryStore:
                     yield from self._walk_files(name, suffix)
 
     def delete(self, name: str) -> None:
-        """Remove an object durably. It is no error if it does not exist."""
+        """Durably delete an object, if it exists."""
         *folders, file_name = self._split_name(name)
         try:
             with contextlib.suppress(FileNotFoundError), self._open_nofollow(folders) as descriptor:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(file_name, dir_fd=descriptor)
-                # Sync the directory even if the object was gone: the process that removed it may have died before this.
+                # Sync even if the object was already gone, because its deleter may have crashed before syncing.
                 os.fsync(descriptor)
             if name.startswith((f"{CHANGES}/", f"{ARCHIVE_ENDS}/")):
-                # The folders of groups are never used again. This fails until the last file is gone.
+                # A group's folder is never reused, so try to remove it. This succeeds once it is empty.
                 with contextlib.suppress(OSError), self._open_nofollow(folders[:-1]) as descriptor:
                     os.rmdir(folders[-1], dir_fd=descriptor)
                     self._synced_directories.discard((self.root / name).parent)
@@ -331,9 +336,11 @@ class DirectoryStore:
             return
         except OSError as error:
             raise self._translate_os_error(error, "reading it") from error
-        # Another process may be creating the repository at this moment. It writes the format file first.
-        if names - _IGNORED_ENTRIES - {FORMAT, KEYS} and not (self.root / FORMAT).exists():
-            raise RepositoryUnusable(repository=self.location, detail=f"it holds other files {NOT_A_REPOSITORY_HINT}")
+        unrelated_names = names - _IGNORED_ENTRIES - {FORMAT, KEYS}
+        # The files may come from another process that has just created the repository, format file first.
+        if unrelated_names and not (self.root / FORMAT).exists():
+            detail = f"it contains other files {NOT_A_REPOSITORY_HINT}"
+            raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def check_writable(self) -> None:
         """Write a file of PROBE_BYTES and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
@@ -344,10 +351,10 @@ class DirectoryStore:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError as error:
-            raise self._translate_os_error(error, "a trial write failed") from error
+            raise self._translate_os_error(error, "a test write failed") from error
 
     def remove_stale_temp_files(self, now_s: float) -> None:
-        """Remove the temporary files of dead writers. Files younger than a day stay."""
+        """Remove temporary files left behind by crashed writers, if they are more than a day old."""
         with self._translate_read_errors("parts"):
             for name, file_stat in self._walk_files("", _TEMP_SUFFIX):
                 file_name = name.rpartition("/")[2]
@@ -366,15 +373,15 @@ class DirectoryStore:
     def _split_name(self, name: str) -> list[str]:
         parts = name.split("/") if name else []
         if not all(map(_NAME_COMPONENT.fullmatch, parts)):
-            raise self._build_damage_error(name, "this is not the name of an object")
+            raise self._build_damage_error(name, "this is not a valid object name")
         return parts
 
     @contextlib.contextmanager
     def _open_nofollow(self, components: list[str]) -> Iterator[int]:
-        """Open a file or a folder for reading, given the parts of its name.
+        """Open a file or folder under the root for reading, and yield its descriptor.
 
-        The contents of a repository are not trusted: a FIFO must not block, and no symbolic link may lead out of the
-        repository. So each part of the name is opened separately.
+        The repository's contents are untrusted, so a FIFO must not block us, and a symbolic link must not lead
+        outside. Each path component is opened separately, because O_NOFOLLOW applies only to the last one.
         """
         try:
             descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -384,7 +391,8 @@ class DirectoryStore:
             raise self._translate_os_error(error, "opening it") from error
         try:
             for component in components:
-                parent_descriptor, descriptor = descriptor, os.open(component, _NOFOLLOW_FLAGS, dir_fd=descriptor)
+                parent_descriptor = descriptor
+                descriptor = os.open(component, _NOFOLLOW_FLAGS, dir_fd=parent_descriptor)
                 os.close(parent_descriptor)
             yield descriptor
         finally:
@@ -414,7 +422,7 @@ class DirectoryStore:
         self._synced_directories.add(directory)
 
     def _read_group_mode(self) -> int:
-        """Return the rights that the directory of the repository gives to its group. All its contents get them, too."""
+        """Return the group permissions and setgid bit of the root directory, which its contents inherit."""
         return stat.S_IMODE(self.root.stat().st_mode) & 0o2070
 
     @contextlib.contextmanager
@@ -439,9 +447,9 @@ class DirectoryStore:
 
 
 def _derive_file_version(file_stat: os.stat_result) -> str:
-    """Return a text that changes whenever a file does. It is empty for a file that has just changed.
+    """Return a string that changes whenever the file does, or an empty string if the file has just changed.
 
-    File times are coarse, so a second change within the same tick would be invisible. Git's index has the same rule.
+    File times are coarse, so a second change within the same tick would go unnoticed. Git's index uses the same rule.
     """
     if time.time() - file_stat.st_ctime < FILE_TIME_RESOLUTION_S:
         return ""
@@ -449,17 +457,17 @@ def _derive_file_version(file_stat: os.stat_result) -> str:
 
 
 def read_range(descriptor: int, offset: int, length: int) -> bytes:
-    """Return a part of an open file. It is shorter if the file ends earlier."""
+    """Read a byte range from an open file, truncated at the end of the file."""
     chunks = []
     while length and (chunk := os.pread(descriptor, length, offset)):
         chunks.append(chunk)
-        offset = offset + len(chunk)
-        length = length - len(chunk)
+        offset += len(chunk)
+        length -= len(chunk)
     return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
 
 class _ObjectFile(AtomicFile):
-    """The file of an object. After `publish`, `is_created` is False if another writer was first."""
+    """An object file being written. After `publish`, `is_created` is False if another writer created it first."""
 
     def __init__(self, root: Path, name: str, *, overwrite: bool) -> None:
         path = root / name
@@ -469,12 +477,14 @@ class _ObjectFile(AtomicFile):
         self.is_created = False
 
     def write_in_parts(self, data: bytes, has_waiting_clients: Callable[[], bool]) -> None:
-        """Write the content, and sync each part but the last, which `publish` syncs."""
-        view = memoryview(data)
-        while view:
+        """Write the data in synced chunks, pausing in between while clients wait. `publish` syncs the last chunk."""
+        remaining = memoryview(data)
+        while remaining:
             started_s = time.perf_counter()
             chunk_bytes = _SYNC_CHUNK_BYTES if has_waiting_clients() else _IDLE_SYNC_CHUNK_BYTES
-            if view := view[os.write(self.file.fileno(), view[:chunk_bytes]) :]:
+            written_bytes = os.write(self.file.fileno(), remaining[:chunk_bytes])
+            remaining = remaining[written_bytes:]
+            if remaining:
                 os.fsync(self.file.fileno())
                 if has_waiting_clients():
                     time.sleep(min((time.perf_counter() - started_s) * _PAUSE_FACTOR, _MAX_PAUSE_S))
@@ -491,7 +501,7 @@ class _ObjectFile(AtomicFile):
                 self._rename_if_absent()
             self.is_created = True
         except FileExistsError:
-            # `publish` still syncs the directory: the other writer's object counts only once its name is on disk.
+            # `publish` still syncs the directory, because the other writer may not have made its entry durable yet.
             self.discard()
         hit_failpoint(f"repository.{self._folder}.named")
 
@@ -504,13 +514,15 @@ class _ObjectFile(AtomicFile):
             libc = ctypes.CDLL(None, use_errno=True)
             if libc.renameat2(_AT_FDCWD, bytes(self.temporary_path), _AT_FDCWD, bytes(self.path), _RENAME_NOREPLACE):
                 code = ctypes.get_errno()
-                detail = f"{os.strerror(code)} (neither hard links nor renames that do not overwrite)"
+                detail = (
+                    f"{os.strerror(code)} (the file system supports neither hard links nor non-overwriting renames)"
+                )
                 # For EEXIST, this is a FileExistsError.
                 raise OSError(code, detail) from error
 
 
 def is_object_name(name: str) -> bool:
-    """Return whether `name` can be the name of an object."""
+    """Return whether `name` is a valid object name."""
     return all(map(_NAME_COMPONENT.fullmatch, name.split("/")))
 
 
@@ -520,18 +532,18 @@ KEYS = "keys"
 SNAPSHOTS = "snapshots"
 PACKS = "packs"
 TABLES = "tables"
-# The change files of archives, the summaries of their groups, and where retention has cut them: see archive_format.py.
+# Archives: change files, group summaries, and markers for where each archive starts and ends. See archive_format.py.
 CHANGES = "changes"
 SUMMARIES = "summaries"
 ARCHIVE_STARTS = "starts"
 ARCHIVE_ENDS = "ends"
 # Which standby has replaced a primary: see promotions.py.
 PROMOTIONS = "promotions"
-# How far the standbys are: see standby_reports.py.
+# The progress reports of standbys: see standby_reports.py.
 STANDBYS = "standbys"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"
-# Notes by which the processes that use a repository coordinate their work.
+# The markers through which processes coordinate: see markers.py.
 PINS = "pins"
 WRITERS = "writers"
 CLAIMS = "claims"
@@ -539,12 +551,13 @@ DELETE_INTENTS = "removals"
 TOMBSTONES = "deletions"
 GARBAGE = "garbage"
 SWEEPS = "sweeps"
-# How far the checks of the repository have read, and the damaged packs that they have found.
+# Where the last repository check stopped.
 CHECKS = "checks"
+# The markers for damaged objects.
 DAMAGED = "damaged"
 # The receipts of recovery kits: see recovery_kit.py.
 KITS = "kits"
-# The notes that retention writes before it can free any space. They may use the ballast.
+# The markers that retention must write before it can free any space. They may use the ballast.
 _PRUNING_FOLDERS = (DELETE_INTENTS, TOMBSTONES, GARBAGE, SWEEPS, ARCHIVE_STARTS, PINS)
 _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"

@@ -1,7 +1,7 @@
-"""Reports each operation of a store to its `Link`, so that other threads can tell what the process waits for.
+"""Registers every store operation with its `Link`, so that other threads can see what the process is waiting for.
 
-A call to a repository may take days, so its length says nothing. But a single operation that does not return shows a
-dead mount, which reports no error.
+A repository call may legitimately take days, so its total duration cannot reveal a hang. But a single operation
+that does not return indicates a dead mount, which never reports an error.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore, parse_content_digest
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
-# More time for an operation that visits all objects.
+# The extra time allowed for an operation that visits all objects.
 _FULL_SCAN_S = 600.0
 _LISTING_BATCH = 100
 
 
 class TrackedStore:
-    """An `ObjectStore` that reports each operation of `inner`, and calls `on_progress` after it has succeeded."""
+    """An `ObjectStore` wrapper that tracks each operation of `inner`, and calls `on_progress` when one succeeds."""
 
     def __init__(self, inner: ObjectStore, on_progress: Callable[[], None] = lambda: None) -> None:
         self._link = get_link(inner.location)
@@ -36,11 +36,11 @@ class TrackedStore:
 
     @property
     def location(self) -> str:
-        """The location of the storage, as messages show it to users."""
+        """The storage location, for display in messages."""
         return self._inner.location
 
     def to_stored_name(self, name: str) -> str:
-        """Return the name that an object has in the storage."""
+        """Return the name under which an object is actually stored."""
         return self._inner.to_stored_name(name)
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
@@ -49,7 +49,7 @@ class TrackedStore:
             return self._inner.put_if_absent(name, data)
 
     def replace(self, name: str, data: bytes) -> None:
-        """Store an object in the place of a damaged one."""
+        """Store an object, overwriting a damaged one."""
         with self._track(f"writing {name}", size=len(data)):
             self._inner.replace(name, data)
 
@@ -60,7 +60,7 @@ class TrackedStore:
             return self._inner.get(name, limit)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object."""
+        """Return a byte range of an object."""
         with self._track(f"reading {name}", size=length):
             return self._inner.get_range(name, offset, length)
 
@@ -70,7 +70,7 @@ class TrackedStore:
             return self._inner.get_size(name)
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
-        """Yield the objects below `prefix/`. The wait for each batch of them is one operation."""
+        """Yield the objects under `prefix/`. Each batch of results is tracked as a separate operation."""
         with self._track(f"listing {prefix}"):
             infos = self._inner.list_objects(prefix)
         while True:
@@ -96,20 +96,20 @@ class TrackedStore:
             self._inner.delete(name)
 
     def check_initializable(self) -> None:
-        """Check that a new repository can begin here."""
+        """Check that a new repository can be created here."""
         with self._track("checking that it is empty"):
             self._inner.check_initializable()
 
     def check_writable(self) -> None:
-        """Write something and remove it."""
-        with self._track("a trial write"):
+        """Check write access by creating and deleting a probe object."""
+        with self._track("a test write"):
             self._inner.check_writable()
 
     def remove_stale_temp_files(self, now_s: float) -> None:
-        """Remove the files that dead writers have left."""
+        """Remove temporary files left behind by crashed writers."""
         with self._track("removing temporary files", extra_s=_FULL_SCAN_S):
             self._inner.remove_stale_temp_files(now_s)
 
     def abort_writes(self) -> None:
-        """Remove what this process is writing."""
+        """Discard this process's unfinished writes."""
         self._inner.abort_writes()

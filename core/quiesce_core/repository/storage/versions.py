@@ -1,11 +1,11 @@
-"""Uses the versions of objects that S3 buckets keep: locks them against deletion, and reads a repository as it was.
+"""S3 versioning and object lock: protects objects against deletion, and reads a repository as of an earlier time.
 
-In a bucket with object lock, a deletion only hides an object, and a new object with the same name hides the old one.
-A locked version cannot be removed before its lock ends, not even by an administrator. These requests use another
-library, because obstore supports neither locks nor lists of versions.
+In a bucket with object lock, deleting or overwriting an object only hides the old version. A locked version cannot
+be removed before its lock expires, not even by an administrator. These requests use botocore, because obstore
+supports neither locks nor version listings.
 
-A repository with `lock_days` locks the objects that a snapshot needs before it publishes the manifest, and then the
-manifest. Snapshots share packs. So a later snapshot extends the locks of the packs that it shares.
+A repository with `lock_days` locks a snapshot's objects, publishes the manifest, and then locks the manifest too.
+Because snapshots share packs, a later snapshot extends the locks on the packs that it reuses.
 """
 
 from __future__ import annotations
@@ -38,22 +38,24 @@ _MAX_CACHED_FOLDERS = 64
 
 
 class BucketVersions:
-    """The versions of the objects below the prefix of a bucket."""
+    """Locks and lists the object versions under a bucket prefix."""
 
     def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
         self._connection = BucketConnection(bucket, retry_limit)
 
     def check_lockable(self) -> None:
-        """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
+        """Raise RepositoryUnusable unless object lock is enabled on the bucket."""
         self._connection.call_api("get_object_lock_configuration")
 
     def lock(self, names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
-        """Lock the newest versions of objects until a time in Unix milliseconds. A lock never becomes shorter.
+        """Lock the current versions of objects until `until_ms` (Unix time), leaving longer locks unchanged.
+
+        The requests run in parallel. `on_locked` is called once for each locked object.
 
         Raises:
             RepositoryUnusable: an object could not be locked.
         """
-        # Not even the owner of the bucket can end a lock in this mode.
+        # In compliance mode, not even the bucket owner can remove a lock.
         retention = {"Mode": "COMPLIANCE", "RetainUntilDate": datetime.fromtimestamp(until_ms / 1000, UTC)}
 
         def put_retention(name: str) -> None:
@@ -62,7 +64,7 @@ class BucketVersions:
             except RepositoryUnreachable:
                 raise
             except RepositoryUnusable:
-                # Servers refuse to shorten a lock.
+                # Servers refuse to shorten a lock. That is fine, because the object is then locked for long enough.
                 if self._read_lock_end_ms(name) < until_ms:
                     raise
 
@@ -70,7 +72,7 @@ class BucketVersions:
             on_locked()
 
     def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
-        """Yield each name with the end of the object's lock in Unix milliseconds; 0 if it has none."""
+        """Yield (name, lock expiry in Unix milliseconds) for each object. The expiry is 0 if it has no lock."""
         with closing(self._run_for_each(self._read_lock_end_ms, names)) as lock_ends:
             yield from zip(names, lock_ends, strict=True)
 
@@ -87,28 +89,27 @@ class BucketVersions:
         return int(response["Retention"]["RetainUntilDate"].timestamp() * 1000)
 
     def list_past_objects(self, folder: str, bucket_time: datetime) -> dict[str, ObjectInfo]:
-        """Return the objects in a folder as they were at a time, by name. `version` is the id to read an object."""
+        """Return the objects that a folder contained at `bucket_time`, by name, each with its S3 version id.
+
+        For each name, the newest version up to that time applies. If that is a delete marker, the name is omitted.
+        """
         key_prefix = self._connection.key_prefix
         newest_versions: dict[str, tuple[datetime, ObjectInfo | None]] = {}
         for page in self._iter_version_pages(key_prefix + folder):
-            # Of two versions with the same time, the first one in the list is newer.
             for version in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
                 name = version["Key"].removeprefix(key_prefix)
                 modified = version["LastModified"]
                 is_in_folder = name == folder or name.startswith(f"{folder}/")
-                if (
-                    not is_in_folder
-                    or not is_object_name(name)
-                    or modified > bucket_time
-                    or (name in newest_versions and modified <= newest_versions[name][0])
-                ):
+                if not is_in_folder or not is_object_name(name) or modified > bucket_time:
                     continue
-                # A marker says that the object was deleted.
-                info = (
-                    ObjectInfo(name, version["Size"], int(modified.timestamp() * 1000), version["VersionId"])
-                    if "Size" in version
-                    else None
-                )
+                # If two versions have the same time, the one that is listed first is newer.
+                if name in newest_versions and modified <= newest_versions[name][0]:
+                    continue
+
+                info = None
+                is_delete_marker = "Size" not in version
+                if not is_delete_marker:
+                    info = ObjectInfo(name, version["Size"], int(modified.timestamp() * 1000), version["VersionId"])
                 newest_versions[name] = modified, info
                 if len(newest_versions) > MAX_LISTED_OBJECTS:
                     detail = f"{folder} contains more than {MAX_LISTED_OBJECTS} objects"
@@ -116,7 +117,7 @@ class BucketVersions:
         return {name: info for name, (_, info) in newest_versions.items() if info is not None}
 
     def list_folders(self, folder: str) -> list[str]:
-        """Return the names of the folders directly below a folder that have had objects at any time."""
+        """Return the names of the direct subfolders of `folder` that have ever contained objects."""
         pages = self._iter_version_pages(f"{self._connection.key_prefix}{folder}/", Delimiter="/")
         return [entry["Prefix"].split("/")[-2] for page in pages for entry in page.get("CommonPrefixes", ())]
 
@@ -128,13 +129,13 @@ class BucketVersions:
             if not page.get("IsTruncated"):
                 return
             continuation = {"KeyMarker": page["NextKeyMarker"]}
-            # A page that ends with a folder has no version.
+            # A page that ends with a folder has no version id marker.
             if version := page.get("NextVersionIdMarker"):
                 continuation["VersionIdMarker"] = version
 
 
 class PastBucketStore(BucketStore):
-    """The storage below a prefix of a bucket as it was at the time in the address. It cannot be changed."""
+    """A read-only view of a bucket prefix as it was at the `bucket-time` in the address."""
 
     def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
         super().__init__(bucket, retry_limit)
@@ -152,9 +153,10 @@ class PastBucketStore(BucketStore):
         return self._versions.list_past_objects(folder, self._bucket_time)
 
     def _list_folder(self, name: str) -> dict[str, ObjectInfo]:
-        """Return the objects in the top folder of a name. Change files are too many, so only their group is listed."""
+        """List the top-level folder that contains `name`. For the numerous change files, list only their group."""
         parts = name.split("/")
-        return self._list_folder_cached("/".join(parts[: 3 if parts[0] in (CHANGES, ARCHIVE_ENDS) else 1]))
+        depth = 3 if parts[0] in (CHANGES, ARCHIVE_ENDS) else 1
+        return self._list_folder_cached("/".join(parts[:depth]))
 
     def _build_get_options(self, name: str) -> GetOptions:
         return {"version": self._get_object_info(name).version}
@@ -193,4 +195,4 @@ class PastBucketStore(BucketStore):
         raise self._build_read_only_error()
 
     def _build_read_only_error(self) -> RepositoryUnusable:
-        return RepositoryUnusable(repository=self.location, detail="the past cannot be changed")
+        return RepositoryUnusable(repository=self.location, detail="an address with `bucket-time` is read-only")

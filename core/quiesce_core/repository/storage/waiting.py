@@ -1,11 +1,11 @@
-"""How a coroutine calls a repository that may hang.
+"""Lets coroutines call a repository that may hang.
 
-A request to a dead mount can neither be cancelled nor time out. So each call runs in a thread that the process can
-abandon (`start_in_thread`), and the caller waits until `HangDetector` finds an overdue request
-(`wait_for_repositories`). `RequestPool` applies the same rule to parallel requests in code without an event loop.
+A request to a dead mount cannot be cancelled, and never times out. Each call therefore runs in a thread that the
+process can abandon (`start_in_thread`), and the caller stops waiting if `HangDetector` finds an overdue request
+(`wait_for_repositories`). `RequestPool` does the same for parallel requests in code without an event loop.
 
-The length of a whole call is not limited, because a request to a bucket may take 40 minutes on a slow link, and ends by
-itself after an outage. Only a caller that can continue without the repository adds `limit_repository_wait`.
+There is no overall timeout, because a bucket request may take 40 minutes on a slow link, and fails on its own
+during a long outage. Only callers that can continue without the repository add `limit_repository_wait`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quiesce_core.repository.storage.link import HangDetector, get_link
 
 Result = TypeVar("Result")
 _POLL_S = 1.0
-# A shorter outage is not worth a condition.
+# Shorter outages are not reported as a condition.
 MIN_REPORTED_OUTAGE_S = 15.0
 
 
@@ -37,9 +37,10 @@ def describe_outage(location: str, since_s: float = -math.inf) -> str:
 
 
 def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lambda: None) -> asyncio.Future[Result]:
-    """Start a call that may hang. Unlike with `asyncio.to_thread`, it delays neither other calls nor the exit.
+    """Run a blocking call in a new daemon thread, and return a future for its result.
 
-    Cancelling the future does not stop the call. The event loop calls `on_end` when the call has really ended.
+    Unlike with `asyncio.to_thread`, a call that hangs blocks neither other calls nor process exit. Cancelling the
+    future does not stop the call. `on_end` runs on the event loop when the call has actually finished.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[Result] = loop.create_future()
@@ -52,9 +53,9 @@ def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lam
     def run_call() -> None:
         try:
             set_outcome = partial(future.set_result, call())
-        except BaseException as error:  # noqa: BLE001 — the future raises it again
+        except BaseException as error:  # noqa: BLE001 — re-raised by the future
             set_outcome = partial(future.set_exception, error)
-        # The loop may have been closed meanwhile.
+        # The loop may have been closed in the meantime.
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(resolve_future, set_outcome)
 
@@ -64,7 +65,7 @@ def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lam
 
 @contextlib.asynccontextmanager
 async def limit_repository_wait(repository: str, timeout_s: float) -> AsyncIterator[None]:
-    """End the block with RepositoryStalled after `timeout_s`, even if the repository is only slow.
+    """Cancel the block and raise RepositoryStalled after `timeout_s`, even if the repository is merely slow.
 
     Any TimeoutError in the block, such as ETIMEDOUT from a network file system, is attributed to the repository.
     """
@@ -78,7 +79,7 @@ async def limit_repository_wait(repository: str, timeout_s: float) -> AsyncItera
 async def wait_for_repositories(
     call: Awaitable[Result], locations: Sequence[str], *, hang_s: float, on_poll: Callable[[], object] = lambda: None
 ) -> Result:
-    """Return the result of a call that uses repositories in a thread. `on_poll` is called each second meanwhile.
+    """Await a call that uses repositories in a thread, checking for hangs and calling `on_poll` every second.
 
     Raises:
         RepositoryStalled: a repository is a directory, and a small request has hung for `hang_s` seconds.
@@ -86,10 +87,12 @@ async def wait_for_repositories(
     detector = HangDetector(locations, time.monotonic(), hang_s)
     task = asyncio.ensure_future(call)
     try:
-        while not (await asyncio.wait([task], timeout=min(_POLL_S, hang_s)))[0]:
+        while True:
+            done, _ = await asyncio.wait([task], timeout=min(_POLL_S, hang_s))
+            if done:
+                return task.result()
             if (hang := detector.find_hang()) is not None:
                 raise RepositoryStalled(repository=hang.fields["repository"], seconds=f"{hang_s:g}") from hang
             on_poll()
-        return task.result()
     finally:
         task.cancel()

@@ -1,4 +1,4 @@
-# The identity of nodes and coordinators at the provider of the bucket. It has no rights in Kubernetes.
+# The identity that nodes and coordinators use to access the bucket. It has no permissions in Kubernetes.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: quiesce}

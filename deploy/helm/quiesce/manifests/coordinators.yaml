@@ -2,9 +2,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: quiesce-coordinator}
 spec:
-  # One leads. If it fails, the other one continues its work. Their state is stored in the cluster.
+  # Coordinators store their state in the cluster, so if the leading one fails, the other takes over.
   replicas: 2
-  # New pods wait for the upgrade of all nodes, which may take longer than the default of ten minutes.
+  # New pods wait until all nodes are upgraded, which may take longer than the default of ten minutes.
   progressDeadlineSeconds: 3600
   selector: {matchLabels: {app: quiesce-coordinator}}
   template:
@@ -26,7 +26,7 @@ spec:
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
         labelSelector: {matchLabels: {app: quiesce-coordinator}}
-      # In an upgrade, the old coordinators continue until all nodes have the new version.
+      # During an upgrade, the old coordinators keep running until all nodes are on the new version.
       initContainers:
       - name: wait-for-upgrade
         image: quiesce
@@ -61,7 +61,7 @@ spec:
         - {name: clients, containerPort: 7100}
         - {name: metrics, containerPort: 9100}
         livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-        # Not /readyz: only the leading coordinator is ready, and an upgrade would wait for the other one for ever.
+        # /readyz succeeds only on the leading coordinator, so a rollout would wait forever for the other one.
         readinessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, timeoutSeconds: 5}
         resources:
           requests: {cpu: 100m, memory: 512Mi}
@@ -91,8 +91,8 @@ spec:
   ports:
   - {name: clients, port: 7100}
 ---
-# The Service above leads to the pod of a lost machine for about a minute. This name has the addresses of all pods, so
-# gRPC connects to one that answers.
+# After a machine fails, the Service above keeps routing to its pod for about a minute. This headless Service resolves
+# to all pods, so that gRPC can connect to one that responds.
 apiVersion: v1
 kind: Service
 metadata: {name: quiesce-coordinators}

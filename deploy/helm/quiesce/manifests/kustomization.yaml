@@ -1,4 +1,4 @@
-# The objects of every installation. The Helm chart around this directory reads them, and so does deploy/kubernetes.
+# The objects that every installation needs. Both the enclosing Helm chart and deploy/kubernetes use them.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,4 +1,4 @@
-# Who may connect. It needs a network plugin that enforces policies.
+# Restricts incoming connections. This requires a network plugin that enforces network policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: quiesce-node}

@@ -4,7 +4,7 @@ metadata: {name: quiesce}
 spec:
   replicas: 3
   serviceName: quiesce-nodes
-  # A new cluster starts when all its nodes are running. Upgrades still restart one pod after another.
+  # A new cluster forms only once all its nodes are running. Upgrades still restart one pod at a time.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: quiesce-node}}
   template:
@@ -14,9 +14,9 @@ spec:
     spec:
       serviceAccountName: quiesce
       automountServiceAccountToken: false
-      # Otherwise Kubernetes adds variables such as QUIESCE_COORDINATOR_PORT, which look like settings of Quiesce.
+      # Otherwise Kubernetes injects variables such as QUIESCE_COORDINATOR_PORT, which look like Quiesce settings.
       enableServiceLinks: false
-      # The node first transfers its leadership and finishes its running calls.
+      # Leave time for the node to transfer leadership and finish in-flight calls.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -25,7 +25,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # One node on each machine, so that a lost machine is one lost node.
+      # Run at most one node per machine, so that a machine failure affects only one replica.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -55,7 +55,7 @@ spec:
         - {name: clients, containerPort: 7101}
         - {name: nodes, containerPort: 17101}
         - {name: metrics, containerPort: 9101}
-        # /livez also answers while a node waits for the others, and during a restore.
+        # /livez succeeds even while the node is waiting for its peers or restoring.
         startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 720}
         livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
         # Fails while the node has no data, or is drained for a backup.
@@ -77,7 +77,7 @@ spec:
         - {name: temporary, mountPath: /tmp}
       volumes:
       - {name: certificate, secret: {secretName: quiesce-certificate, defaultMode: 0440}}
-      # A node with data serves without these Secrets. Only its backups fail.
+      # These Secrets are optional, because a node with data can serve clients without them. Only its backups fail.
       - {name: key, secret: {secretName: quiesce-key, defaultMode: 0440, optional: true}}
       - {name: profiles, secret: {secretName: quiesce-profiles, defaultMode: 0440, optional: true}}
       - {name: start, configMap: {name: quiesce-start}}
@@ -88,7 +88,7 @@ spec:
       accessModes: [ReadWriteOnce]
       resources: {requests: {storage: 50Gi}}
 ---
-# Gives each pod its own name, also before it is ready.
+# Gives each pod its own DNS name, even before it is ready.
 apiVersion: v1
 kind: Service
 metadata: {name: quiesce-nodes}
@@ -100,7 +100,7 @@ spec:
   - {name: clients, port: 7101}
   - {name: nodes, port: 17101}
 ---
-# For clients. It leads to a node that serves, and the client finds the others.
+# The entry point for clients. It routes to a serving node, from which the client discovers the others.
 apiVersion: v1
 kind: Service
 metadata: {name: quiesce}

@@ -1,6 +1,7 @@
-"""After the loss of quorum, asks the next start of this container to salvage its node: see start_node.py.
+"""Requests a salvage of this container's node after the quorum is lost.
 
-A salvage needs a stopped node, but a container ends with its node. PostgreSQL's `recovery.signal` works in this way.
+A salvage requires the node to be stopped, but stopping the node also stops its container. This script therefore only
+creates a signal file, like PostgreSQL's `recovery.signal`, and start_node.py runs the salvage at the next start.
 """
 
 import os
@@ -22,10 +23,10 @@ def check_salvage_needed(client: Client) -> None:
     survivors = [status for status in statuses if status.cluster_id == cluster_id]
     voter_ids = {member.node_id for member, _ in answers if not member.learner}
     has_quorum = 2 * sum(status.node_id in voter_ids for status in survivors) > len(voter_ids)
-    # The leader of another cluster counts too, because it may be a survivor that was salvaged already.
+    # Also check for a leader of another cluster, which may be a survivor that was already salvaged.
     if has_quorum or any(status.leader_id for status in statuses):
         sys.exit("The cluster has a quorum, so a salvage is not needed. See `quiesce nodes`.")
-    # Empty pods look for the cluster only at the initial addresses.
+    # The survivor must be an initial member, because empty pods contact only those addresses.
     candidates = [
         status
         for status in survivors
@@ -45,6 +46,6 @@ except QuiesceError as error:
     sys.exit(str(error))
 Path("salvage.signal").touch()
 print(
-    "Restart this container within 10 minutes. Its node then forms a new cluster, and writes that never reached this "
-    "node are lost. To cancel, delete the file salvage.signal."
+    "Restart this container within 10 minutes. Its node will then form a new cluster, and any writes that never "
+    "reached this node will be lost. To cancel, delete the file salvage.signal."
 )

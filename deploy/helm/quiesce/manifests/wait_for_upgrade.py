@@ -1,7 +1,7 @@
-"""Delays a coordinator while a node runs an older version, because nodes are upgraded first.
+"""Delays a coordinator's start while any node runs an older version, because nodes must be upgraded first.
 
-A node that does not answer is ignored: the coordinator must also start without a cluster, for a restore. Kubernetes
-upgrades the first pods last, so it is enough to ask them.
+Unreachable nodes are ignored, because a restore needs the coordinator to start without a cluster. Kubernetes upgrades
+the lowest-numbered pods last, so it is enough to check the initial members.
 """
 
 import os
@@ -14,7 +14,7 @@ from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 ADDRESSES = os.environ["QUIESCE_CLUSTER"].split(",")
 POLL_INTERVAL_S = 5
-# As `progressDeadlineSeconds`. The pod then shows an error, and Kubernetes runs this script again.
+# Matches `progressDeadlineSeconds`. After the timeout, the pod shows an error, and Kubernetes reruns this script.
 TIMEOUT_S = 3600
 
 
@@ -24,7 +24,7 @@ def parse_version(text: str) -> list[int]:
 
 
 def is_outdated(client: Client, address: str) -> bool:
-    """Return whether a node answers, and has an older version than this pod."""
+    """Return whether a node is reachable and runs an older version than this pod."""
     try:
         return parse_version(client.admin.status(address, timeout=2).version) < parse_version(__version__)
     except QuiesceError:
@@ -36,8 +36,8 @@ with Client(ADDRESSES, **get_daemon_credentials()) as client:
     while outdated_addresses := [address for address in ADDRESSES if is_outdated(client, address)]:
         if time.monotonic() > deadline_s:
             sys.exit(
-                f"After {TIMEOUT_S} s, {', '.join(outdated_addresses)} still run a version before {__version__}. "
-                "See `kubectl rollout status statefulset quiesce`. Finish the upgrade of the nodes, or roll it back."
+                f"Timed out after {TIMEOUT_S} s waiting for version {__version__} on {', '.join(outdated_addresses)}. "
+                "Check `kubectl rollout status statefulset quiesce`, and finish or roll back the node upgrade."
             )
         print(f"Waiting for version {__version__} on {', '.join(outdated_addresses)}.", flush=True)
         time.sleep(POLL_INTERVAL_S)

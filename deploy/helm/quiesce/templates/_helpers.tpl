@@ -1,4 +1,4 @@
-{{- /* A value as text. Helm reads the numbers in a file as floats, and would print a large one with an exponent. */}}
+{{- /* Formats a value as a string. Helm parses numbers as floats, and would print large ones with an exponent. */}}
 {{- define "quiesce.text" }}
 {{- if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ . }}{{ end }}
 {{- end }}
@@ -17,7 +17,7 @@
 {{- end }}
 {{- $_ := set $settings "QUIESCE_NODE_CLUSTER_NAME" (include "quiesce.text" .Values.clusterName) }}
 {{- $_ := set $settings "QUIESCE_COORDINATOR_REPOSITORY" .Values.repository }}
-{{- /* A node without data looks there for snapshots, before it forms an empty cluster. */}}
+{{- /* A node without data checks this repository for snapshots before it forms an empty cluster. */}}
 {{- $_ := set $settings "QUIESCE_NODE_REPOSITORY" .Values.repository }}
 {{- $repositories := list }}
 {{- range $name, $address := .Values.repositories }}
@@ -33,12 +33,12 @@
 {{- toYaml $settings }}
 {{- end }}
 
-{{- /* Not empty if `bootstrap.recovery` names something to restore. */}}
+{{- /* Renders a non-empty string if `bootstrap.recovery` specifies something to restore. */}}
 {{- define "quiesce.restores" }}
 {{- with .Values.bootstrap.recovery }}{{ if or .snapshot .at .before }}true{{ end }}{{ end }}
 {{- end }}
 
-{{- /* The part of a pod's spec that is the same for the Jobs and for the web server: no privileges. */}}
+{{- /* Pod settings that run the Jobs and the web server without privileges. */}}
 {{- define "quiesce.unprivilegedPod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -50,7 +50,7 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{- /* The same for their containers. */}}
+{{- /* Container settings that run the Jobs and the web server without privileges. */}}
 {{- define "quiesce.unprivilegedContainer" -}}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:

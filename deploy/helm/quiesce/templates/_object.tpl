@@ -1,6 +1,6 @@
 {{- /*
-Prints an object with the values that all objects and all pods share. Each object passes through here, so that no pod
-can miss a value. The arguments: the root context, the object, and the values of its component, such as `.Values.jobs`.
+Renders an object, applying the values that all objects and pods share. Every object goes through this template, so
+that no pod misses a value. Arguments: the root context, the object, and its component's values, such as `.Values.jobs`.
 */}}
 {{- define "quiesce.object" }}
 {{- $root := index . 0 }}
@@ -10,7 +10,7 @@ can miss a value. The arguments: the root context, the object, and the values of
 {{- $_ := set $object.metadata "labels" . }}
 {{- end }}
 {{- if ($object.spec).template }}
-{{- /* Not `merge`, because an empty value of a component must replace the common one, too. */}}
+{{- /* `merge` would not work here, because even an empty component value must override the common value. */}}
 {{- $values := deepCopy $root.Values }}
 {{- range $name, $value := deepCopy (index . 2) }}
 {{- $_ := set $values $name $value }}
@@ -21,13 +21,13 @@ can miss a value. The arguments: the root context, the object, and the values of
 {{ toYaml $object }}
 {{- end }}
 
-{{- /* Changes a pod template. The arguments: the template, and the values. */}}
+{{- /* Applies values to a pod template in place. Arguments: the template and the values. */}}
 {{- define "quiesce.setPodValues" }}
 {{- $metadata := (index . 0).metadata }}
 {{- $spec := (index . 0).spec }}
 {{- $values := index . 1 }}
 
-{{- /* The chart's own labels win, because Services and the network policy select by them. */}}
+{{- /* The chart's own labels take precedence, because Services and network policies select pods by them. */}}
 {{- $_ := merge $metadata.labels ($values.podLabels | default dict) ($values.commonLabels | default dict) }}
 {{- with $values.podAnnotations }}
 {{- $_ := set $metadata "annotations" (merge ($metadata.annotations | default dict) .) }}
@@ -44,7 +44,7 @@ can miss a value. The arguments: the root context, the object, and the values of
 {{- end }}
 
 {{- with $affinity := $values.affinity }}
-{{- /* A rule about zones or disks must not let two nodes share a machine. So the chart's own rule stays. */}}
+{{- /* Keep the chart's anti-affinity rule, so that a custom affinity cannot put two nodes on one machine. */}}
 {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
 {{- with dig "affinity" "podAntiAffinity" $required list $spec }}
 {{- $terms := concat . (dig "podAntiAffinity" $required list $affinity) }}

@@ -1,13 +1,16 @@
 {{- /*
-Refuses a revision that would stop members of the cluster. A rollback renders no templates, and
-runs the hooks of its target. So each revision has this hook, and the hook reads no ConfigMap of another revision.
+Rejects a revision that would stop cluster members. A rollback does not render templates, but runs the stored hooks of
+its target revision. Every revision therefore includes this hook, which must not depend on another revision's ConfigMap.
 */ -}}
 {{- define "quiesce.memberCheck" }}
 {{- $addresses := list }}
 {{- range until (int .Values.replicas) }}
 {{- $addresses = append $addresses (printf "quiesce-%d.quiesce-nodes.%s.svc:7101" . $.Release.Namespace) }}
 {{- end }}
-{{- /* Other upgrades must work while all nodes are down. Unlike pods, claims outlast `kubectl scale`. */}}
+{{- /*
+Check an upgrade only if it shrinks the cluster, because other upgrades must work while all nodes are down. Look for
+volume claims rather than pods, because claims survive `kubectl scale`.
+*/}}
 {{- $shrinks := false }}
 {{- range untilStep (int .Values.replicas) 7 1 }}
 {{- $shrinks = or $shrinks (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-quiesce-%d" .)) }}

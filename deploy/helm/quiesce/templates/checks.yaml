@@ -1,9 +1,9 @@
 {{- /*
-Refuses what the schema cannot, before any object is changed. Otherwise an upgrade would fail halfway.
+Checks that the values schema cannot express. They run before any object is changed, so an upgrade cannot fail halfway.
 */ -}}
 {{- with .Values.bootstrap.recovery }}
 {{- if and .at .before }}
-{{- fail "bootstrap.recovery: give `at` or `before`, not both." }}
+{{- fail "bootstrap.recovery: specify `at` or `before`, not both." }}
 {{- end }}
 {{- if not (or (eq .repository "default") (hasKey $.Values.repositories .repository)) }}
 {{- fail (printf "bootstrap.recovery.repository: `%s` is neither `default` nor a name in `repositories`." .repository) }}
@@ -13,19 +13,19 @@ Refuses what the schema cannot, before any object is changed. Otherwise an upgra
 {{- if .Release.IsUpgrade }}
 {{- with (lookup "v1" "ConfigMap" .Release.Namespace "quiesce-settings").data }}
 {{- if ne .QUIESCE_NODE_CLUSTER_NAME (include "quiesce.text" $.Values.clusterName) }}
-{{- fail (printf "clusterName: the cluster has the name `%s`, which cannot change. Keep this value, or install a new release." .QUIESCE_NODE_CLUSTER_NAME) }}
+{{- fail (printf "clusterName: the cluster is named `%s`, and cannot be renamed. Keep this name, or install a new release." .QUIESCE_NODE_CLUSTER_NAME) }}
 {{- end }}
 {{- if and (include "quiesce.restores" $) (not .QUIESCE_NODE_AWAIT_RESTORE) }}
-{{- fail "bootstrap.recovery: only `helm install` restores. Remove the value. If the pods wait for a restore, run: kubectl exec deployment/quiesce-coordinator -- quiesce restore --at end" }}
+{{- fail "bootstrap.recovery: only `helm install` restores a backup, so remove this value from the upgrade. If the pods are waiting for a restore, run: kubectl exec deployment/quiesce-coordinator -- quiesce restore --at end" }}
 {{- end }}
 {{- end }}
 
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "quiesce" }}
 {{- $claim := (index .spec.volumeClaimTemplates 0).spec }}
-{{- /* The API server returns 1024Gi as 1Ti. So the comparison uses the value as it was given. */}}
+{{- /* Compare against the value as originally given, because the API server normalizes 1024Gi to 1Ti. */}}
 {{- $storage := dig "metadata" "annotations" "quiesce/storage" $claim.resources.requests.storage . }}
 {{- if or (ne $storage $.Values.storage) (ne ($claim.storageClassName | default "") $.Values.storageClass) }}
-{{- fail (printf "storage, storageClass: the StatefulSet has `%s` and `%s`, and Kubernetes cannot change them. Resize the volume claims, run `kubectl delete statefulset quiesce --cascade=orphan`, and upgrade again. The pods keep running." $storage ($claim.storageClassName | default "")) }}
+{{- fail (printf "storage, storageClass: the StatefulSet was created with `%s` and `%s`, and Kubernetes cannot change these values. Resize the volume claims, run `kubectl delete statefulset quiesce --cascade=orphan`, and upgrade again. The pods will keep running." $storage ($claim.storageClassName | default "")) }}
 {{- end }}
 {{- end }}
 

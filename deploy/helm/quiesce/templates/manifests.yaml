@@ -1,5 +1,5 @@
 {{- /*
-The objects in manifests/, with the values of this release. So Helm and kustomize have one place for each object.
+Renders the objects in manifests/ with this release's values, so that Helm and kustomize share the same definitions.
 */ -}}
 {{- $scripts := dict }}
 {{- range $path, $content := .Files.Glob "manifests/*.py" }}
@@ -18,7 +18,7 @@ The objects in manifests/, with the values of this release. So Helm and kustomiz
 {{- $object := fromYaml . }}
 
 {{- with ($object.spec).template }}
-{{- /* Restart the pods after a change. */}}
+{{- /* Restart the pods when the configuration changes. */}}
 {{- $_ := set .metadata.annotations "checksum/settings" (toJson $configuration | sha256sum) }}
 {{- range .spec.volumes }}
 {{- with .secret }}

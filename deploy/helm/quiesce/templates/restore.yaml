@@ -1,6 +1,6 @@
 {{- /*
-Only the installation has this Job, and the first upgrade deletes it. So no upgrade restores an old snapshot.
-It is no hook: with --wait, Helm would first wait for the nodes, and the nodes wait for this Job.
+This Job is created only on installation, and deleted by the first upgrade, so an upgrade never restores a snapshot.
+It cannot be a hook: with --wait, Helm would wait for the nodes first, while the nodes are waiting for this Job.
 */ -}}
 {{- define "quiesce.restoreJob" }}
 {{- $recovery := .Values.bootstrap.recovery }}
@@ -13,7 +13,7 @@ spec:
     metadata: {labels: {app: quiesce-restore}}
     spec:
       {{- include "quiesce.unprivilegedPod" . | nindent 6 }}
-      # Each attempt keeps its log.
+      # Use a new pod for each attempt, so that its log is kept.
       restartPolicy: Never
       containers:
       - name: restore

@@ -4,7 +4,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: quiesce-web}
 spec:
-  # The sessions of users are in the memory of one process.
+  # User sessions are kept in memory, so there can be only one replica.
   replicas: 1
   selector: {matchLabels: {app: quiesce-web}}
   template:
@@ -29,7 +29,7 @@ spec:
         {{- range $web.names }}
         - --name={{ . }}
         {{- end }}
-        # This process acts with the rights of its users. It gets no key and no credentials of the daemons.
+        # The web server acts with its users' rights, so it is not given the daemons' keys or credentials.
         env:
         - {name: QUIESCE_CA, value: /etc/quiesce-ca/ca.crt}
         - {name: QUIESCE_CLUSTER, valueFrom: {configMapKeyRef: {name: quiesce-settings, key: QUIESCE_CLUSTER}}}

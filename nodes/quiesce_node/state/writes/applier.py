@@ -1,7 +1,10 @@
-"""Applies one write request: a batch of creates, updates, deletes and puts, or a part of an import. All or none.
+"""Applies one write request atomically: a batch of creates, updates, deletes and puts, or one chunk of an import.
 
-Index keys are compared before and after the whole request. So records may swap unique keys. If a delete frees a key,
-another record can get it in the same request, in any order.
+Uniqueness is checked only at the end of the request. Records can therefore swap unique keys, and a key that a delete
+frees can be taken by another record in the same request, regardless of the order of the operations.
+
+A `plan` is the compiled form of a class: its constraints, its indexes, and `read_fields`, which extracts the fields
+that they need from a body. `read_fields` is None if no fields are needed.
 """
 
 from __future__ import annotations
@@ -55,9 +58,10 @@ def apply_write_request(
     *,
     budget: WriteBudget,
 ) -> None:
-    """Apply a request to a draft, and fill the response. Then commit the draft. After an error, discard both.
+    """Execute the operations of a write request, collect their effects in `write_set`, and fill in `response`.
 
-    `encoded` has the operations of the request. All work is paid from `budget`.
+    On success, the caller commits the write set. On error, it must discard both the write set and the response.
+    `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
@@ -69,6 +73,7 @@ def apply_write_request(
         raise reasons.database_replaced(database=schema.name)
     budget.pay_for_request(len(request.operations), len(encoded))
     response.index = log_index
+
     draft = WriteDraft(write_set, schema, log_index, budget)
     graph = GraphWriter(draft)
     try:
@@ -87,13 +92,13 @@ def apply_write_request(
 def _try_native_creates(
     draft: WriteDraft, graph: GraphWriter, request: WriteRequest, encoded: bytes, response: WriteResponse
 ) -> bool:
-    """Apply a request that only creates documents of one class without indexes and constraints.
+    """Try the native fast path, for a request that only creates documents of one class without indexes or constraints.
 
-    Return False if the request, or one of its documents, needs a `_WriteApplier`. Then nothing has changed. The result
-    is the same as that of the applier, but only vertices and edges need Python code for each record.
+    Returns False, without changing anything, if the request needs the general `_WriteApplier`. Both paths produce the
+    same result, but this path runs no Python code per record, except for vertices and edges.
 
-    The choice must not depend on a cache. If a request has several faults, the two paths may report different ones
-    after different amounts of work, and the replicas store both the error and the work.
+    The choice of path must be deterministic, so it cannot depend on a cache. If a request contains several errors, the
+    two paths may report different errors after different amounts of work, and replicas store both of these.
     """
     write_set = draft.write_set
     schema = draft.schema
@@ -111,6 +116,7 @@ def _try_native_creates(
     next_position = position + len(operations)
     if cluster in schema.engine_clusters or next_position > MAX_POSITION:
         return False
+
     is_edge_class = bool(plan.vertex_fields)
     created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position, is_edge_class)
     if created is None:
@@ -119,15 +125,21 @@ def _try_native_creates(
     draft.budget.pay_for_class(plan.prices)
     if plan.is_in_graph:
         graph.prepare_plain_creates(plan, records, end_keys, encoded)
+
     write_set.records.update(records)
     response.MergeFromString(encoded_response)
-    write_set.counters[database_id, cluster] = (next_position, count + next_position - position)
-    for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
+    created_count = next_position - position
+    write_set.counters[database_id, cluster] = (next_position, count + created_count)
+    first_page = position >> PAGE_SHIFT
+    last_page = (next_position - 1) >> PAGE_SHIFT
+    for page in range(first_page, last_page + 1):
         write_set.pages[RECORD.pack(database_id, cluster, page)] = draft.stamp
     return True
 
 
 class _WriteApplier:
+    """Executes the operations of one write in order, and adds one record to `response.written` for each."""
+
     def __init__(self, draft: WriteDraft, graph: GraphWriter, response: WriteResponse) -> None:
         self.draft = draft
         self.graph = graph
@@ -135,11 +147,11 @@ class _WriteApplier:
         self.write_set = draft.write_set
         self.schema = draft.schema
         self.budget = draft.budget
-        # The ids of the new records by their temporary ids.
+        # Maps the temporary id of each new record to its final record id.
         self.final_ids: dict[str, RID] = {}
 
     def assign_final_ids(self, request: WriteRequest) -> None:
-        """Compute the id of each new record that has a temporary id. An operation may link to a later one."""
+        """Assign record ids to all temporary ids in advance, because an operation may link to a later record."""
         if not any(operation.create.temporary_id for operation in request.operations):
             return
         created_counts: Counter[int] = Counter()
@@ -147,7 +159,7 @@ class _WriteApplier:
             by_class = create.WhichOneof("place") == "class_name"
             cluster = self.draft.get_class_plan(create.class_name).default_cluster if by_class else create.cluster
             if cluster is None:
-                raise InvalidRequest(detail=f"class `{create.class_name}` is abstract and holds no records")
+                raise InvalidRequest(detail=f"class `{create.class_name}` is abstract and cannot contain records")
             if create.temporary_id in self.final_ids:
                 raise InvalidRequest(detail=f"two new records have the temporary id {create.temporary_id}")
             if create.temporary_id:
@@ -156,7 +168,7 @@ class _WriteApplier:
             created_counts[cluster] += 1
 
     def _resolve_links(self, body: bytes, kind: int) -> bytes:
-        """Return the body of a document with final ids in place of temporary ones. A blob stays as it is."""
+        """Replace the temporary ids in a document with final record ids. Blobs are returned unchanged."""
         if not self.final_ids or kind != _DOCUMENT:
             return body
         self.budget.pay_for_temporary_links(body)
@@ -166,7 +178,7 @@ class _WriteApplier:
         return body
 
     def apply(self, operation: Operation) -> None:
-        """Apply one operation."""
+        """Dispatch one operation of the write request to its handler."""
         kind = operation.WhichOneof("operation")
         if kind == "create":
             self.create_record(operation.create)
@@ -204,7 +216,11 @@ class _WriteApplier:
         self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
 
     def put_record(self, put: Put) -> None:
-        """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
+        """Restore a record under its former id, for a recovery or an undo. Graph rules are not applied.
+
+        With an expected version, the existing record is overwritten. Otherwise the record must not exist, and it is
+        recreated with a version above any written in its record cluster, so that writes with a stale version fail.
+        """
         schema = self.schema
         write_set = self.write_set
         cluster = put.cluster
@@ -215,28 +231,34 @@ class _WriteApplier:
             )
             self.update_record(update, stored_before=True, min_version=put.min_version)
             return
+
         _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
         rid = format_rid(cluster, position)
         next_position, count = write_set.get_counter(schema.id, cluster)
         if position >= next_position:
-            raise InvalidRequest(detail=f"record {rid} cannot be put back, because no record has had this id")
-        if (value := write_set.get_record(RECORD.pack(schema.id, cluster, position))) is not None:
-            raise StaleVersion(rid=rid, actual=split_record(value)[0], expected=0)
+            raise InvalidRequest(detail=f"record {rid} cannot be restored, because this id has never been used")
+        value = write_set.get_record(RECORD.pack(schema.id, cluster, position))
+        if value is not None:
+            actual_version, _, _ = split_record(value)
+            raise StaleVersion(rid=rid, actual=actual_version, expected=0)
+
         highest_version = write_set.pending.get_highest_version(schema.id, cluster)
         version = self.draft.choose_next_version(cluster, position, highest_version, put.min_version)
         self._insert_record(plan, cluster, position, version, put.kind, put.body, stored_before=True)
         write_set.counters[schema.id, cluster] = (next_position, count + 1)
-        self.draft.note_version(cluster, version)
+        self.draft.track_highest_version(cluster, version)
 
     def merge_vertex(self, put: Put) -> None:
-        """Change some links of a vertex, and optionally its other fields, whatever edges it has gained or lost."""
+        """Change some links of a vertex, and optionally its other fields, without conflicting with concurrent edges."""
         cluster = put.cluster
         position = put.position
         rid = format_rid(cluster, position)
         _, version, kind, old_body = self.draft.read_existing_record(cluster, position, None)
         plan = self.draft.get_cluster_plan(cluster)
         if plan is None or not plan.is_vertex or kind != _DOCUMENT or put.expected_version:
-            raise InvalidRequest(detail=f"the merge into {rid} needs a vertex, and cannot expect a version")
+            raise InvalidRequest(
+                detail=f"a merge requires that {rid} is a vertex and that `expected_version` is not set"
+            )
         if put.body:
             validate_strictly_and_read_class(put.merge.expected_body, rid)
             if not self.graph.has_same_fields(put.merge.expected_body, old_body):
@@ -258,7 +280,11 @@ class _WriteApplier:
         *,
         stored_before: bool,
     ) -> None:
-        """Check and store a record whose position is free. The caller counts it."""
+        """Store a record at a free position, after checking its class's constraints and computing its index entries.
+
+        `stored_before` means that the record is being restored, so the higher key limit for stored records applies.
+        The caller must update the record cluster's counters.
+        """
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
@@ -276,7 +302,10 @@ class _WriteApplier:
         self.draft.mark_page_changed(cluster, position)
 
     def bulk_load_records(self, bulk_load: Fill) -> None:
-        """Store records of an import with their positions and versions. Some of them may be in the store already."""
+        """Store a batch of imported records, with their original positions and versions, in a hidden record cluster.
+
+        The operation is idempotent: identical records that are already stored are not counted or indexed again.
+        """
         schema = self.schema
         write_set = self.write_set
         cluster = bulk_load.cluster
@@ -285,12 +314,14 @@ class _WriteApplier:
         if not schema.is_cluster_importing(cluster):
             raise reasons.database_not_importing(database=schema.name)
         schema.check_cluster_exportable(cluster)
+
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
         existing_keys = self._find_existing_keys(records) if positions[0] < next_position else ()
         new_records = list(zip(positions, bodies, strict=True))
         if existing_keys:
             new_records = [record for key, record in zip(records, new_records, strict=True) if key not in existing_keys]
+
         if plan is not None and bulk_load.kind == _DOCUMENT:
             self._index_new_records(plan, cluster, new_records)
         write_set.records.update(records)
@@ -302,14 +333,14 @@ class _WriteApplier:
         )
 
     def _index_new_records(self, plan: ClassPlan, cluster: int, records: Sequence[tuple[int, bytes]]) -> None:
-        """Index the records of a database that is being imported. It has no constraints yet."""
+        """Index imported records, given as (position, body). Constraints are not checked during an import."""
         read = plan.read_fields
         location = f"a new record in class `{plan.name}`"
         if read is None:
             return
         rows = [(ENTRY_RID.pack(cluster, position), self.budget.read_values(read, body)) for position, body in records]
         for _, values in rows:
-            # A record may have got further indexes after it was written. A recovery must still bring it back.
+            # Use the higher key limit. A record must be recoverable even if indexes were added after it was written.
             self.budget.pay_for_keys(plan.prices, values, location, stored_before=True)
         for index in plan.indexes:
             self.draft.indexes.add_entries(
@@ -321,10 +352,10 @@ class _WriteApplier:
             )
 
     def _find_existing_keys(self, records: Mapping[bytes, bytes]) -> set[bytes]:
-        """Return the keys of the records that are in the store already.
+        """Return the keys of the records that are already stored.
 
         Raises:
-            InvalidRequest: the store has a different record at the same position.
+            InvalidRequest: a different record is stored at one of the positions.
         """
         existing_keys = set()
         for key, value in records.items():
@@ -339,17 +370,21 @@ class _WriteApplier:
         return existing_keys
 
     def _read_expected_record(self, change: Update | Delete) -> tuple[bytes, int, int, bytes]:
-        """Return key, version, kind and body of the record to change, if it is as the operation expects."""
+        """Return (key, version, kind, body) of the record to update or delete, after the optimistic concurrency check.
+
+        For a vertex with `expected_body`, a different version is accepted as long as only its edges have changed.
+        """
         expected_version = change.expected_version if change.HasField("expected_version") else None
         if not change.expected_body or change.unsafe:
             return self.draft.read_existing_record(change.cluster, change.position, expected_version)
+
         key, version, kind, body = self.draft.read_existing_record(change.cluster, change.position, None)
         rid = format_rid(change.cluster, change.position)
         plan = self.draft.get_cluster_plan(change.cluster)
         if plan is None or not plan.is_vertex or kind != _DOCUMENT:
-            raise InvalidRequest(detail=f"`expected_body` needs a vertex, which {rid} is not")
+            raise InvalidRequest(detail=f"`expected_body` is only valid for a vertex, and {rid} is not a vertex")
         if version != expected_version:
-            # The comparison counts as an operation, because the budget does not limit a write with only one.
+            # Charge the comparison as an extra operation, because the budget does not limit single-operation writes.
             self.budget.pay_for_request(1, 0)
             validate_strictly_and_read_class(change.expected_body, rid)
             if not self.graph.has_same_fields(change.expected_body, body):
@@ -357,15 +392,22 @@ class _WriteApplier:
         return key, version, kind, body
 
     def update_record(self, update: Update, *, stored_before: bool = False, min_version: int = 0) -> None:
+        """Replace the body of an existing record, and increment its version, to at least `min_version`.
+
+        For a document, this also checks its class and constraints, keeps graph links consistent, and updates indexes.
+        `stored_before` means that an earlier body is being restored, so the higher limit on index keys applies.
+        """
         cluster = update.cluster
         position = update.position
         key, version, kind, old_body = self._read_expected_record(update)
         body = self._resolve_links(update.body, kind)
+
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
             class_name = validate_strictly_and_read_class(body, location)
             plan = self.draft.get_cluster_plan(cluster)
             if not _is_same_class(class_name, plan):
+                # A class that does not match the record cluster is accepted only if the record already had it.
                 self.budget.pay_for_document(old_body)
                 if class_name != validate_and_read_class(old_body, location):
                     raise self._build_class_mismatch_error(class_name, plan, cluster, location)
@@ -379,13 +421,19 @@ class _WriteApplier:
                     self.draft.update_index_entries(
                         plan, cluster, position, old_values, values, location, stored_before=stored_before
                     )
+
         new_version = self.draft.choose_next_version(cluster, position, version, min_version)
         self.write_set.records[key] = RECORD_HEADER.pack(new_version, kind) + body
         self.draft.mark_page_changed(cluster, position)
-        self.draft.note_version(cluster, new_version)
+        self.draft.track_highest_version(cluster, new_version)
         self.response.written.add(cluster=cluster, position=position, version=new_version, kind=kind)
 
     def delete_record(self, delete: Delete) -> None:
+        """Delete a record and its index entries.
+
+        Unless `unsafe` is set, an edge is also unlinked from its vertices, and a vertex must have no edges left at the
+        end of the write. With `with_edges`, the edges of a vertex are deleted along with it.
+        """
         cluster = delete.cluster
         position = delete.position
         key, version, kind, old_body = self._read_expected_record(delete)
@@ -395,38 +443,44 @@ class _WriteApplier:
             self.draft.update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
         if kind == _DOCUMENT and plan is not None and plan.is_in_graph and not delete.unsafe:
             self.graph.prepare_delete(plan, ENTRY_RID.pack(cluster, position), old_body)
+
         self.write_set.records[key] = None
         next_position, count = self.write_set.get_counter(self.schema.id, cluster)
         self.write_set.counters[self.schema.id, cluster] = (next_position, count - 1)
         self.draft.mark_page_changed(cluster, position)
-        self.draft.note_version(cluster, version)
+        self.draft.track_highest_version(cluster, version)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+
         if delete.with_edges and kind == _DOCUMENT and plan is not None and plan.is_vertex and not delete.unsafe:
             for edge_cluster, edge_position in self.graph.find_edges(ENTRY_RID.pack(cluster, position), old_body):
                 self.delete_record(Delete(cluster=edge_cluster, position=edge_position))
-                # The response has one record for each operation of the request.
+                # The response must contain exactly one record per requested operation.
                 del self.response.written[-1]
 
     def check_precondition(self, expect: Expect) -> None:
-        """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""
+        """Check an `Expect` operation: that a record exists, optionally at a given version, or that a key is unused.
+
+        The check uses the state before the write, so it does not see earlier operations of the same request.
+        """
         pending = self.write_set.pending
         if expect.WhichOneof("what") == "record":
             expected = expect.record
             version = expected.version if expected.HasField("version") else None
             _, actual_version, kind, _ = self.draft.read_existing_record(
-                expected.cluster, expected.position, version, pending.get_record
+                expected.cluster, expected.position, version, read=pending.get_record
             )
             self.response.written.add(
                 cluster=expected.cluster, position=expected.position, version=actual_version, kind=kind
             )
             return
+
         if expect.WhichOneof("what") != "free_key":
             raise InvalidRequest(detail="an expectation is empty")
         if self.schema.importing:
             raise reasons.database_importing(database=self.schema.name)
         plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
         if not plan.unique:
-            raise InvalidRequest(detail=f"index `{plan.name}` is not unique, so a request cannot expect a free key")
+            raise InvalidRequest(detail=f"`free_key` requires a unique index, and index `{plan.name}` is not unique")
         self.budget.pay_for_free_key(plan, expect.free_key.key)
         key = parse_lookup_key(plan, expect.free_key.key)
         holder = pending.get(INDEXES, key)
@@ -436,7 +490,7 @@ class _WriteApplier:
         self.response.written.add()
 
     def _select_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
-        """Return the record cluster for a new record, and the plan of its class. Check that it accepts the record."""
+        """Return the record cluster and class plan for a new record, and check that clients may write there."""
         schema = self.schema
         if schema.importing:
             raise reasons.database_importing(database=schema.name)
@@ -448,27 +502,34 @@ class _WriteApplier:
         return cluster, plan
 
     def _find_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
+        """Validate a new record, and return its record cluster and the plan of that cluster's class, if it has one.
+
+        The request specifies either a class, whose default record cluster is used, or a record cluster. A document's
+        `@class` must match that choice, and a blob needs a record cluster without a class.
+        """
         by_class = create.WhichOneof("place") == "class_name"
         if create.kind == _BLOB:
             if by_class:
-                raise InvalidRequest(detail="a blob has no class; select a record cluster for it")
+                raise InvalidRequest(detail="a blob has no class; specify a record cluster instead")
             plan = self.draft.get_cluster_plan(create.cluster)
             if plan is not None:
                 raise InvalidRequest(detail=f"record cluster {create.cluster} is for documents of class `{plan.name}`")
             return create.cluster, plan
         if create.kind != _DOCUMENT:
-            raise InvalidRequest(detail="a record is either a document or a blob")
+            raise InvalidRequest(detail="a record must be either a document or a blob")
+
         if by_class:
             requested_class = create.class_name
-            class_name = validate_strictly_and_read_class(create.body, f"a new record in class `{requested_class}`")
+            location = f"a new record in class `{requested_class}`"
+            class_name = validate_strictly_and_read_class(create.body, location)
             plan = self.draft.get_class_plan(requested_class)
             if class_name != plan.name and not _is_same_class(class_name, plan):
-                raise InvalidDocument(
-                    where=f"a new record in class `{requested_class}`", detail=f"its @class is {class_name or 'absent'}"
-                )
+                actual_class = class_name or "missing"
+                raise InvalidDocument(where=location, detail=f"its @class is {actual_class}")
             if plan.default_cluster is None:
-                raise InvalidRequest(detail=f"class `{plan.name}` is abstract and holds no records")
+                raise InvalidRequest(detail=f"class `{plan.name}` is abstract and cannot contain records")
             return plan.default_cluster, plan
+
         cluster = create.cluster
         location = f"a new record in cluster {cluster}"
         class_name = validate_strictly_and_read_class(create.body, location)
@@ -486,45 +547,50 @@ class _WriteApplier:
         class_text = "it has no @class" if class_name is None else f"its @class is {class_name}"
         detail = f"{class_text}, but record cluster {cluster} belongs to {owner}"
         if class_name is None and plan is not None:
-            detail += f'. Add `"@class": "{plan.name}"`, and include all fields: the document is the whole record'
+            detail += f'. Add `"@class": "{plan.name}"`, and send all fields, because the document is the entire record'
         return InvalidDocument(where=location, detail=detail)
 
 
 def _is_same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
-    """Return whether a record with this @class fits a record cluster with this plan. Both may be None."""
+    """Return whether a record's @class matches its record cluster's class, ignoring case. None means no class."""
     if class_name is None or plan is None:
         return class_name is None and plan is None
     return class_name == plan.name or to_lower_case(class_name) == to_lower_case(plan.name)
 
 
 def parse_bulk_load(database_id: int, bulk_load: Fill) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
-    """Return positions, bodies, and the keys and values for the store, all in the order of the fill.
+    """Validate a `Fill`, which is a batch of imported records, and encode the records for the store.
+
+    Returns their positions, their bodies, and a mapping of store keys to values, all in the order of the request.
 
     Raises:
         InvalidRequest: the fill is inconsistent, or a position or version is too large.
-        InvalidDocument: a body is not a document.
+        InvalidDocument: a body is not a valid document.
     """
     positions = list(bulk_load.positions)
     versions = list(bulk_load.versions)
     bodies = list(bulk_load.bodies)
     if bulk_load.kind not in (_DOCUMENT, _BLOB):
-        raise InvalidRequest(detail="a record is either a document or a blob")
+        raise InvalidRequest(detail="a record must be either a document or a blob")
     if not positions or not len(positions) == len(versions) == len(bodies):
         raise InvalidRequest(detail="a fill needs one position, one version and one body for each record")
     if any(map(operator.ge, positions, positions[1:])):
         raise InvalidRequest(detail="the positions of a fill must be in ascending order")
     if positions[-1] > MAX_CHOSEN_POSITION:
         rid = keys.format_rid(bulk_load.cluster, positions[-1])
-        raise InvalidRequest(detail=f"record {rid}: the greatest position of an import is {MAX_CHOSEN_POSITION}")
-    if (version := max(versions)) > keys.MAX_IMPORTED_VERSION:
-        rid = keys.format_rid(bulk_load.cluster, positions[versions.index(version)])
+        raise InvalidRequest(detail=f"record {rid} exceeds the maximum position for an import, {MAX_CHOSEN_POSITION}")
+    highest_version = max(versions)
+    if highest_version > keys.MAX_IMPORTED_VERSION:
+        rid = keys.format_rid(bulk_load.cluster, positions[versions.index(highest_version)])
         raise InvalidRequest(
-            detail=f"record {rid} has version {version}; the greatest of an import is {keys.MAX_IMPORTED_VERSION}"
+            detail=f"record {rid} has version {highest_version}, "
+            f"but the maximum for an import is {keys.MAX_IMPORTED_VERSION}"
         )
+
     if bulk_load.kind == _DOCUMENT:
+        # Only the bodies that fail a fast native check need the full validation.
         for body_index in doubtful_bodies(bodies):
-            validate_strictly_and_read_class(
-                bodies[body_index], keys.format_rid(bulk_load.cluster, positions[body_index])
-            )
-    cluster = keys.CLUSTER.pack(database_id, bulk_load.cluster)
-    return positions, bodies, stored_records(cluster, bulk_load.kind, positions, versions, bodies)
+            rid = keys.format_rid(bulk_load.cluster, positions[body_index])
+            validate_strictly_and_read_class(bodies[body_index], rid)
+    key_prefix = keys.CLUSTER.pack(database_id, bulk_load.cluster)
+    return positions, bodies, stored_records(key_prefix, bulk_load.kind, positions, versions, bodies)

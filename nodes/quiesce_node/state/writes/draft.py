@@ -1,4 +1,4 @@
-"""The bookkeeping that every change of a record needs: budget, constraints, indexes, versions and page stamps."""
+"""The bookkeeping shared by all record changes: work budget, constraints, indexes, versions and page stamps."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class WriteDraft:
         self.highest_versions: dict[int, int] = {}
 
     def get_class_plan(self, class_name: str) -> ClassPlan:
-        """Return the plan of a class, and pay for it."""
+        """Return the compiled plan of a class, and charge the budget for it."""
         plan = self.schema.get_class_plan(class_name)
         self.budget.pay_for_class(plan.prices)
         return plan
 
     def get_cluster_plan(self, cluster: int) -> ClassPlan | None:
-        """Return the plan of the class that owns a record cluster, and pay for it."""
+        """Return the plan of the class that owns a record cluster, or None, and charge the budget for it."""
         plan = self.schema.get_cluster_plan(cluster)
         if plan is not None:
             self.budget.pay_for_class(plan.prices)
@@ -50,13 +50,22 @@ class WriteDraft:
         expected_version: int | None,
         read: Callable[[bytes], bytes | None] | None = None,
     ) -> tuple[bytes, int, int, bytes]:
-        """Return key, version, kind and body of a record. By default, earlier operations of the batch are included."""
+        """Return (key, version, kind, body) of a record, and charge the budget for reading it.
+
+        The read sees earlier operations of the same write, unless a different `read` function is given.
+
+        Raises:
+            UnknownRecord: the record does not exist.
+            StaleVersion: `expected_version` is set and does not match.
+        """
         if self.schema.importing:
             raise reasons.database_importing(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:
             raise reasons.unknown_record_cluster(cluster=cluster, database=self.schema.name)
         key = RECORD.pack(self.schema.id, cluster, position)
-        value = (read or self.write_set.get_record)(key)
+        if read is None:
+            read = self.write_set.get_record
+        value = read(key)
         if value is None:
             raise UnknownRecord(rid=format_rid(cluster, position), database=self.schema.name)
         version, kind, body = split_record(value)
@@ -72,7 +81,7 @@ class WriteDraft:
         values: tuple[Any, ...],
         old_values: tuple[Any, ...] | None = None,
     ) -> None:
-        """Check some constraints of a class. `old_values` is None for a new record."""
+        """Check a record's field values against the given constraints. `old_values` is None for a new record."""
         if not constraints:
             return
         self.budget.pay_for_constraints(plan.prices, values)
@@ -93,9 +102,11 @@ class WriteDraft:
         *,
         stored_before: bool = False,
     ) -> None:
-        """Compute the index entries of a record from its values before and after. None: the record does not exist.
+        """Compute a record's old and new keys in each index of its class, and queue the difference for `finish`.
 
-        `stored_before`: the record had the new values before. So it may have as many keys as a stored record.
+        `old_values` is None for a new record, and `new_values` is None for a deleted record. `location` identifies the
+        record in error messages. `stored_before` means that the new values were stored at some earlier time, so the
+        higher key limit for stored records applies to them.
         """
         rid = ENTRY_RID.pack(cluster, position)
         field_positions = plan.field_positions
@@ -113,12 +124,12 @@ class WriteDraft:
             self.indexes.replace_entries(index, rid, old_keys, new_keys)
 
     def _get_version_floor(self, cluster: int, position: int) -> int:
-        """Return the lowest version that a write may give a record: see `used_ids.skip_lost_versions`."""
+        """Return the minimum version for a write to this record. See `used_ids.skip_lost_versions`."""
         floor = self.version_floors.get(cluster)
         return floor.min_version if floor is not None and position < floor.end_position else 0
 
     def choose_next_version(self, cluster: int, position: int, version: int, min_version: int = 0) -> int:
-        """Return the version that a change gives to a record that has `version`."""
+        """Return the version that follows `version`, raised to `min_version` and to any floor set by a failover."""
         next_version = version + 1 if version >= min_version else min_version
         if self.version_floors:
             next_version = max(next_version, self._get_version_floor(cluster, position))
@@ -128,10 +139,10 @@ class WriteDraft:
             )
         return next_version
 
-    def note_version(self, cluster: int, version: int) -> None:
-        """Raise the highest version of a record cluster, which a record that is put back must exceed.
+    def track_highest_version(self, cluster: int, version: int) -> None:
+        """Track the highest version in a record cluster, which any restored record must exceed.
 
-        Updates count, too, because the drop of a record cluster deletes records without reading them.
+        Updates are tracked as well as deletes, because dropping a record cluster deletes records without reading them.
         """
         if version > self.highest_versions.get(cluster, 1):
             self.highest_versions[cluster] = version
@@ -141,7 +152,7 @@ class WriteDraft:
         self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp
 
     def finish(self) -> None:
-        """Complete the write set, after the last change of a record. Raises DuplicateKey."""
+        """Add index entries and metadata to the write set, after the last record change. Raises DuplicateKey."""
         for cluster, version in self.highest_versions.items():
             self.write_set.raise_highest_version(self.schema.id, cluster, version)
         if self.schema.definition.indexes:

@@ -1,9 +1,12 @@
-"""Keeps graphs whole: an edge is listed by both of its vertices, and a vertex loses no link while the edge exists.
+"""Keeps graphs consistent: both vertices of an edge link back to it for as long as the edge exists.
 
-The operations of a write only note which links they add and remove. `GraphWriter.finish` then edits each vertex once.
-So the order of the operations does not matter, and their expected versions never see these edits.
+An edge record links to its two ends, the `out` and `in` vertices. Each vertex lists its edges in edge fields such as
+`out_Knows`. A class plan with `vertex_fields` is an edge class, and that attribute holds the two field names.
 
-Record ids are packed as `ENTRY_RID` here, because a bulk load handles three of them for each edge.
+The operations of a write only queue the links to add and remove, and `GraphWriter.finish` then edits each vertex once.
+As a result, the order of the operations does not matter, and these edits never conflict with their expected versions.
+
+Record ids stay packed as `ENTRY_RID` bytes in this module, because a bulk load handles three of them per edge.
 See docs/decisions/0198-the-node-links-edges.md.
 """
 
@@ -40,7 +43,7 @@ from quiesce_node.store import keys
 from quiesce_node.store.index_entries import parse_lookup_keys
 from quiesce_node.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER
 
-# The vertices `out` and `in` of an edge. None: the end is missing, or is not a record id.
+# The `out` and `in` vertices of an edge. An end is None if it is missing or is not a record id.
 _Ends = tuple[bytes | None, bytes | None]
 _NO_ENDS: _Ends = (None, None)
 # The name of a unique index, and a key as a JSON array.
@@ -52,9 +55,9 @@ _unpack_header = RECORD_HEADER.unpack_from
 _unpack_key = RECORD.unpack
 _HEADER_BYTES = RECORD_HEADER.size
 _DATABASE_BYTES = keys.DATABASE.size
-# Vertices are read, paid for and edited in chunks of this size. It affects the size that BatchTooLarge reports.
+# Vertices are read, charged for and edited in chunks of this size. It affects the size that BatchTooLarge reports.
 _CHUNK_BYTES = 64 << 10
-# Errors shorten longer field names, because sessions store the errors.
+# Field names in errors are truncated to this length, because sessions store the errors.
 _NAME_CHARACTERS = 200
 _QUOTED_LINK = re.compile(rb'"#([0-9]{1,5}):([0-9]{1,19})"')
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -74,7 +77,7 @@ class GraphWriter:
         self._written_vertices: list[Record] = []
         self._cluster_plans: dict[int, ClassPlan | None] = {}
         self._index_plans: dict[str, IndexPlan] = {}
-        # By index name and JSON key: the key of the index entry, and the record that had it before this write.
+        # Caches each lookup by unique key as (index entry key, the record that held it before this write).
         self._looked_up_keys: dict[_UniqueKey, tuple[bytes, bytes | None]] = {}
 
     # --- operations
@@ -94,8 +97,8 @@ class GraphWriter:
     def prepare_plain_creates(
         self, plan: ClassPlan, records: dict[bytes, bytes], end_keys: dict[bytes, _EndKeys], encoded_request: bytes
     ) -> None:
-        """Do the work of `prepare_create` for the keys and values from `created_records`, in place."""
-        # The field names of such records have no escapes, so this search finds every edge field.
+        """Like `prepare_create`, but for all records of the native fast path. Updates `records` in place."""
+        # Field names on the fast path contain no escapes, so a substring search cannot miss an edge field.
         if not plan.vertex_fields and b'"out_' not in encoded_request and b'"in_' not in encoded_request:
             return
         keyed_ends = self._find_all_ends(end_keys)
@@ -106,12 +109,16 @@ class GraphWriter:
                 records[key] = value[:_HEADER_BYTES] + prepared_body
 
     def defer_link_constraints(self, plan: ClassPlan, vertex: bytes) -> tuple[Constraint, ...]:
-        """Return the constraints to check now for a new vertex. A mandatory edge field exists only after `finish`."""
+        """Return the constraints to check now for a new vertex. Its edge fields are filled and checked in `finish`."""
         self._unchecked_vertices.append(vertex)
         return tuple(constraint for constraint in plan.constraints if constraint.name not in plan.link_types)
 
     def prepare_update(self, plan: ClassPlan, rid: bytes, body: bytes, old_body: bytes) -> bytes:
-        """Return the body to store for an update: a vertex keeps its edges, and an edge keeps or changes its ends."""
+        """Return the body to store when a vertex or an edge is updated.
+
+        A vertex keeps its stored edge fields, and trying to change them is an error. An edge keeps any end that the new
+        body omits. If an end changes, the edge's link is moved from the old vertex to the new vertex.
+        """
         self._draft.budget.pay_for_graph_record(len(old_body))
         if plan.is_vertex:
             try:
@@ -128,13 +135,13 @@ class GraphWriter:
             for side, (old_end, end) in enumerate(zip(old_ends, ends, strict=True)):
                 if end != old_end:
                     self._detach_edge(plan, rid, side, old_end)
-                    # In a broken graph, the new vertex may list the edge already.
+                    # Avoid a duplicate link: in an inconsistent graph, the new vertex may already list this edge.
                     self._detach_edge(plan, rid, side, end)
                     self._attach_edge(plan, rid, side, end)
         return body
 
     def prepare_delete(self, plan: ClassPlan, rid: bytes, old_body: bytes) -> None:
-        """Remove an edge from its vertices, or note that a vertex must have no edges at the end of the write."""
+        """Queue the unlinking of a deleted edge, or the check that a deleted vertex has no edges left."""
         self._draft.budget.pay_for_graph_record(len(old_body))
         if plan.is_vertex:
             self._deleted_vertex_bodies[rid] = old_body
@@ -143,7 +150,7 @@ class GraphWriter:
                 self._detach_edge(plan, rid, side, end)
 
     def unlink(self, unlink: Unlink, written: Record) -> None:
-        """Note an Unlink, and describe its vertex in `written`."""
+        """Queue an `Unlink` operation for `finish`, and fill in `written` with its vertex."""
         self._draft.budget.pay_for_unlink(len(unlink.links))
         _, version, kind, _ = self._draft.read_existing_record(unlink.cluster, unlink.position, None)
         plan = self._draft.get_cluster_plan(unlink.cluster)
@@ -156,7 +163,7 @@ class GraphWriter:
         self._written_vertices.append(written)
 
     def merge_links(self, merge: VertexMerge, written: Record) -> None:
-        """Note the links that a recovery removes from the vertex `written`, and the links that it adds."""
+        """Queue the links that a recovery removes from and adds to the vertex that `written` identifies."""
         vertex = ENTRY_RID.pack(written.cluster, written.position)
         self._draft.budget.pay_for_merged_links(len(merge.removed) + len(merge.added))
         for link in (*merge.removed, *merge.added):
@@ -208,7 +215,7 @@ class GraphWriter:
         return body
 
     def _attach_edge(self, plan: ClassPlan, edge: bytes, side: int, vertex: bytes | None) -> None:
-        """Note a new link. `side` is an index into `_DIRECTIONS`."""
+        """Queue a new link from `vertex` to `edge`. `side` is 0 for the `out` end and 1 for the `in` end."""
         _check_edge_class_name(plan, side)
         try:
             self._links.add_end(vertex, plan.vertex_fields[side], edge, side)
@@ -227,7 +234,7 @@ class GraphWriter:
     # --- vertices by key
 
     def _find_vertex(self, vertex_key: VertexKey) -> bytes:
-        """Return the record that has a key after the earlier operations of the write."""
+        """Return the id of the record that holds a unique key, taking earlier operations of this write into account."""
         unique_key = (vertex_key.index_name, vertex_key.key)
         if unique_key not in self._looked_up_keys:
             [entry_key] = self._build_entry_keys(vertex_key.index_name, [vertex_key.key])
@@ -239,7 +246,7 @@ class GraphWriter:
         return holder
 
     def _find_all_ends(self, end_keys: dict[bytes, _EndKeys]) -> dict[bytes, _Ends]:
-        """Look up the ends of many edges, with one read for each index. The write must not change any index entry."""
+        """Resolve the vertex keys of many edges with one read per index. The write must not modify any index."""
         keys_by_index: defaultdict[str, dict[bytes, _UniqueKey]] = defaultdict(dict)
         for unique_key in filter(None, chain.from_iterable(end_keys.values())):
             index_name, key_json = unique_key
@@ -263,7 +270,7 @@ class GraphWriter:
         index = self._index_plans.get(index_name)
         if index is None:
             definition = draft.schema.get_queryable_index(index_name)
-            # The price of a class covers the plans of its indexes.
+            # Called only to charge for the class, whose price includes compiling its index plans.
             draft.get_class_plan(definition.class_name)
             index = self._index_plans[index_name] = plan_index(draft.schema.id, definition)
             if not index.unique or index.replaces_duplicates:
@@ -271,15 +278,15 @@ class GraphWriter:
         draft.budget.pay_for_vertex_keys(index, json_keys)
         return parse_lookup_keys(index, json_keys)
 
-    # --- the end of the write
+    # --- finishing the write
 
     def finish(self) -> None:
-        """Edit the vertices whose links have changed, and check the new and the deleted vertices."""
+        """Apply the queued link changes to their vertices, and run the deferred checks on new and deleted vertices."""
         for unlink in self._unlinks:
             self._resolve_unlink(unlink)
         for vertex, body in self._deleted_vertex_bodies.items():
             self._check_deleted_vertex(vertex, body)
-        # The store reads and writes faster in the order of its keys.
+        # The keys are sorted, because the store reads and writes faster in key order.
         for cluster, record_keys in self._links.list_vertex_keys(self._key_prefix).items():
             self._edit_vertices(cluster, record_keys)
         for vertex in self._unchecked_vertices:
@@ -290,6 +297,7 @@ class GraphWriter:
                 written.version = RECORD_HEADER.unpack_from(value)[0]
 
     def _resolve_unlink(self, unlink: Unlink) -> None:
+        """Queue the removal of an `Unlink`'s links, unless one of them points to an existing edge of the vertex."""
         vertex = ENTRY_RID.pack(unlink.cluster, unlink.position)
         for record_id in unlink.links:
             link = ENTRY_RID.pack(record_id.cluster, record_id.position)
@@ -306,28 +314,41 @@ class GraphWriter:
                     )
 
     def _check_deleted_vertex(self, vertex: bytes, body: bytes) -> None:
-        new_field_name = self._links.find_added_field(vertex)
-        if new_field_name is None and (edited := self._links.edit_vertex(vertex, body, b"", {})):
-            body, change = edited
-            self._draft.budget.pay_for_link_change(len(change))
-        if name := new_field_name or find_used_edge_field(body, self._names_edge_class):
-            raise reasons.vertex_has_edges(rid=_format_id(vertex), field=name[:_NAME_CHARACTERS])
+        """Raise VertexHasEdges if a deleted vertex would still have links after this write's link changes."""
+        field_name = self._links.find_added_field(vertex)
+        if field_name is None:
+            edited = self._links.edit_vertex(vertex, body, b"", {})
+            if edited is not None:
+                body, change = edited
+                self._draft.budget.pay_for_link_change(len(change))
+        if not field_name:
+            field_name = find_used_edge_field(body, self._names_edge_class)
+        if field_name:
+            raise reasons.vertex_has_edges(rid=_format_id(vertex), field=field_name[:_NAME_CHARACTERS])
 
     def _edit_vertices(self, cluster: int, record_keys: list[bytes]) -> None:
-        """Edit vertices of one record cluster."""
+        """Apply the queued link changes to the given vertices of one record cluster."""
         plan = self._find_plan(cluster)
         if plan is None or not plan.is_vertex:
             for key in record_keys:
                 self._refuse_new_links(key[_DATABASE_BYTES:], plan)
             return
         for values in self._draft.write_set.read_record_chunks(record_keys, _CHUNK_BYTES):
-            self._draft.budget.pay_for_graph_record(sum(map(len, filter(None, values.values()))), len(values))
+            chunk_bytes = sum(map(len, filter(None, values.values())))
+            self._draft.budget.pay_for_graph_record(chunk_bytes, len(values))
             self._edit_chunk(plan, cluster, values)
 
     def _edit_chunk(self, plan: ClassPlan, cluster: int, values: Changes) -> None:
-        """Edit vertices that were read and paid for. This loop determines the speed of a bulk load."""
+        """Apply the queued link additions and removals to a chunk of vertices, and put them in the write set.
+
+        `values` maps record keys to their current values, and has already been charged to the budget. A vertex that no
+        operation wrote directly also gets a new version and page stamp, and the change log stores only its link change.
+
+        This is the hot loop of a bulk edge load, so it avoids function calls.
+        """
         draft = self._draft
         records = draft.write_set.records
+        # One changed position for each page, so that each page is stamped only once.
         changed_pages: dict[int, int] = {}
         new_versions = []
         change_bytes = 0
@@ -337,8 +358,9 @@ class GraphWriter:
             if value is None or kind != RECORD_KIND_DOCUMENT:
                 self._refuse_new_links(vertex, plan)
                 continue
-            position = _unpack_key(key)[2]
-            # If an operation has written the vertex, it has raised the version already.
+
+            _, _, position = _unpack_key(key)
+            # If an operation wrote this vertex, it already incremented the version.
             only_links_change = key not in records
             if only_links_change:
                 version = draft.choose_next_version(cluster, position, version)
@@ -347,7 +369,8 @@ class GraphWriter:
             except EdgeFieldConflict as conflict:
                 raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
             if edited is None:
-                continue
+                continue  # the queued changes had no effect
+
             new_value, change = edited
             change_bytes += len(change)
             if len(new_value) > RECORD_BYTES and self._links.find_added_field(vertex):
@@ -359,20 +382,24 @@ class GraphWriter:
                 draft.write_set.link_changes[key] = change
                 changed_pages[position >> PAGE_SHIFT] = position
                 new_versions.append(version)
+
         draft.budget.pay_for_link_change(change_bytes)
         for position in changed_pages.values():
             draft.mark_page_changed(cluster, position)
-        draft.note_version(cluster, max(new_versions, default=0))
+        draft.track_highest_version(cluster, max(new_versions, default=0))
 
     def _refuse_new_links(self, rid: bytes, plan: ClassPlan | None) -> None:
-        """Handle an end that is not a vertex. It may lose links, so that a broken edge can be deleted."""
+        """Reject new links to a record that is not a vertex. Removals are allowed, so broken edges can be deleted."""
         if field_name := self._links.find_added_field(rid):
             raise self._build_no_vertex_error(rid, plan, field_name)
 
     def _check_and_index_links(
         self, plan: ClassPlan, vertex: bytes, old_value: bytes, new_value: bytes, change: LinkChange
     ) -> None:
-        """Apply the constraints and indexes of the changed fields. An invalid value elsewhere blocks no edge."""
+        """Check the constraints on a vertex's modified edge fields, and update its index entries.
+
+        Constraints on other fields are skipped, so that an invalid value elsewhere in the vertex cannot block an edge.
+        """
         draft = self._draft
         names = {field.name for field in change.fields}
         if plan.read_fields is None or plan.field_positions.keys().isdisjoint(names):
@@ -391,7 +418,8 @@ class GraphWriter:
             )
 
     def _check_link_constraints(self, vertex: bytes) -> None:
-        plan = self._find_plan(ENTRY_RID.unpack(vertex)[0])
+        cluster, _ = ENTRY_RID.unpack(vertex)
+        plan = self._find_plan(cluster)
         value = self._read_document(self._key_prefix + vertex)
         if plan is not None and plan.read_fields is not None and value is not None:
             values = self._draft.budget.read_values(plan.read_fields, value[_HEADER_BYTES:])
@@ -399,14 +427,14 @@ class GraphWriter:
             self._draft.check_constraints(plan, constraints, values)
 
     def _find_plan(self, cluster: int) -> ClassPlan | None:
-        """Return the plan for the target of a link. Its record cluster may have no class, or may not exist."""
+        """Return the class plan for a link target, or None if its record cluster has no class or does not exist."""
         if cluster not in self._cluster_plans:
             has_class = cluster in self._draft.schema.owners
             self._cluster_plans[cluster] = self._draft.get_cluster_plan(cluster) if has_class else None
         return self._cluster_plans[cluster]
 
     def _read_document(self, key: bytes) -> bytes | None:
-        """Return the stored value of a document, with its header. None: there is no record, or it is a blob."""
+        """Return a document's stored value, including its header, or None if the record is missing or is a blob."""
         value = self._draft.write_set.get_record(key)
         self._draft.budget.pay_for_graph_record(len(value or b""))
         return value if value is not None and keys.get_record_kind(value) == RECORD_KIND_DOCUMENT else None
@@ -415,17 +443,19 @@ class GraphWriter:
         if self._draft.write_set.get_record(self._key_prefix + rid) is None:
             return UnknownRecord(rid=_format_id(rid), database=self._draft.schema.name)
         direction, _, label = field_name.partition("_")
+        actual_class = plan.name if plan else "none"
         return reasons.invalid_edge(
             direction=direction,
             class_name=label or "E",
-            detail=f"{_format_id(rid)} is of class `{plan.name if plan else 'none'}`, which is not a vertex class",
+            detail=f"{_format_id(rid)} is of class `{actual_class}`, which is not a vertex class",
         )
 
 
 def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
     """Return the values of a vertex as JSON, and the entries of `@fieldTypes` that adding an edge cannot change."""
     fields = _decode_fields(body)
-    entries = (msgspec.json.decode(fields.get("@fieldTypes", b"null"), type=str | None) or "").split(",")
+    field_types = msgspec.json.decode(fields.get("@fieldTypes", b"null"), type=str | None)
+    entries = (field_types or "").split(",")
     values = {name: value for name, value in fields.items() if not name.startswith("@")}
     types = {
         entry for entry in entries if entry.partition("=")[0] in values and not entry.startswith(EDGE_FIELD_PREFIXES)
@@ -435,7 +465,9 @@ def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
 
 def _check_edge_class_name(plan: ClassPlan, side: int) -> None:
     if not FORBIDDEN_NAME_CHARACTERS.isdisjoint(plan.name):
-        raise _build_end_error(plan, side, "no vertex can list it, because the class name is not a valid field name")
+        raise _build_end_error(
+            plan, side, "the class name is not a valid field name, so no vertex can link to the edge"
+        )
 
 
 def _check_edge_size(body: bytes) -> None:

@@ -1,4 +1,4 @@
-"""An unfinished export never looks complete, also not to a reader that only lists `*.parquet`."""
+"""An unfinished export never looks complete, even to a reader that only lists `*.parquet`."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_overwrite_frees_a_full_disk(is_complete: bool, tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("name", ["notes.txt", "A/part-00000-3f-c000.snappy.parquet", "link", MANIFEST])
-def test_files_of_others_are_never_deleted(name: str, tmp_path: Path) -> None:
+def test_export_never_deletes_unrelated_files(name: str, tmp_path: Path) -> None:
     database = build_database("old", "A")
     database.export(tmp_path / "out")
     if name == "link":

@@ -1,4 +1,4 @@
-"""The frame: commands are found, errors become exit codes, --output stands anywhere."""
+"""The CLI framework: command lookup, exit codes for errors, and options that are accepted at any position."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.tools.output import install_probe_command
 
 @pytest.fixture
 def probe(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """A command `probe`, as the daemons' packages bring theirs."""
+    """Install a `probe` command group, and return the cluster addresses that `probe say` receives."""
     seen: list[str] = []
 
     @click.group(name="probe")
@@ -113,9 +113,9 @@ def test_cluster_address_comes_from_environment(probe: list[str], monkeypatch: p
 
 def test_typed_error_sets_message_and_exit_code(probe: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["probe", "fail"]) == reasons.unknown_node.exit_code
-    assert (
-        capsys.readouterr().err
-        == "quiesce: UnknownNode: There is no node 9 in this cluster. Its nodes are 1, 2, 3. Choose one of them.\n"
+    assert capsys.readouterr().err == (
+        "quiesce: UnknownNode: There is no node 9 in this cluster. Its nodes are 1, 2, 3. "
+        "Specify one of these node ids.\n"
     )
     assert main.run(["probe", "fail", "--output", "json"]) == reasons.unknown_node.exit_code
     assert json.loads(capsys.readouterr().err)["reason"] == "UNKNOWN_NODE"
@@ -155,7 +155,7 @@ def test_every_command_of_this_package_loads() -> None:
 
 @pytest.fixture
 async def address() -> AsyncIterator[str]:
-    """A server that serves as a process, and one of whose services does not."""
+    """The address of a server that is healthy overall, but whose Records service is not serving."""
     server = RpcServer("127.0.0.1:0")
     await server.set_serving("", True)
     await server.set_serving("quiesce.v1.Records", False)
@@ -164,19 +164,19 @@ async def address() -> AsyncIterator[str]:
 
 
 async def run_health_command(*arguments: str) -> tuple[int, str]:
-    """Run it, and return the exit code and what it says."""
+    """Run `quiesce health`, and return its exit code and output."""
     with redirect_stdout(io.StringIO()) as output, redirect_stderr(output):
         return await asyncio.to_thread(main.run, ["health", *arguments]), output.getvalue()
 
 
 async def test_health_exit_code_reflects_serving_status(address: str) -> None:
     code, text = await run_health_command(address, "--timeout", "30s")
-    assert (code, text) == (0, f"{address} serves.\n")
+    assert (code, text) == (0, f"{address} is serving.\n")
     code, text = await run_health_command(address, "--timeout", "30s", "--service", "quiesce.v1.Records")
     assert code == reasons.not_serving.exit_code
     assert "The health check of quiesce.v1.Records" in text
     assert "`not serving`" in text
-    # One that it never heard of.
+    # A service that is not registered on the server.
     code, text = await run_health_command(address, "--timeout", "30s", "--service", "quiesce.v1.Nothing")
     assert code == reasons.not_serving.exit_code
     assert "`service unknown`" in text
@@ -212,7 +212,7 @@ def test_snapshot_list_shows_clusters_and_databases(shared: str, capsys: pytest.
 def test_snapshot_time_is_that_of_its_log_position(
     shared: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An upload of two hours does not make the snapshot newer: it has no write of these hours."""
+    """A two-hour upload does not make a snapshot newer, because it contains no writes from those hours."""
     taken_ms = 1_797_618_600_000
     position = CheckpointPosition(time_ms=taken_ms)
     long_upload = SnapshotSummary(

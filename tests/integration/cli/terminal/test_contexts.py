@@ -1,4 +1,4 @@
-"""Contexts: which addresses a command uses, and what the file of the user survives."""
+"""Contexts: which addresses and credentials a command uses, and how an invalid contexts file is handled."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def test_each_cluster_gets_the_token_of_its_own_context(
     assert tuple(used) == tokens
 
 
-def test_plain_text_to_other_machines_needs_a_choice(
+def test_plain_text_to_remote_hosts_requires_insecure(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main.run(["databases", "--cluster", "p:1"]) == reasons.plain_text_refused.exit_code
@@ -159,7 +159,7 @@ def test_plain_text_to_other_machines_needs_a_choice(
     assert main.run(["databases", "--cluster", "x:1"]) == Unavailable.exit_code
 
 
-def test_a_context_of_a_deleted_cluster(
+def test_context_with_missing_ca_file_suggests_removing_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", ca=str(tmp_path / "ca.crt"))}))
@@ -186,7 +186,7 @@ def test_another_cluster_at_the_same_address_is_not_changed(
     main.run(add)
     answering["127.0.0.1:9"] = "restored"
     assert main.run(["databases", "create", "shop"]) == reasons.context_outdated.exit_code
-    assert "for cluster old, but cluster restored answers" in capsys.readouterr().err
+    assert "for cluster old, but the cluster at 127.0.0.1:9 is restored" in capsys.readouterr().err
     # Reads, and commands with an address, go to the cluster that answers. So does the context, if it is added again.
     for change in (["databases"], ["databases", "create", "shop", "--cluster", "127.0.0.1:9"]):
         assert main.run(change) == Unavailable.exit_code
@@ -201,7 +201,7 @@ def test_a_command_on_a_repository_needs_no_addresses(
     file.parent.mkdir(parents=True)
     file.write_text("broken")
     main.run(["snapshots", "list", "--repository", str(tmp_path)])
-    assert "there is no repository there" in capsys.readouterr().err
+    assert "there is no repository at this address" in capsys.readouterr().err
     main.run(["snapshots", "list"])
     assert "FileUnusable" in capsys.readouterr().err
 
@@ -215,7 +215,7 @@ def test_contexts_file_is_readable_only_by_owner(file: Path) -> None:
 def test_a_removed_context_is_not_used(used: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     main.run(["context", "add", "prod", *PROD])
     assert main.run(["context", "remove", "prod"]) == 0
-    assert "The current context is `local` now." in capsys.readouterr().out
+    assert "The current context is now `local`." in capsys.readouterr().out
     assert main.run(["probe", "sub"]) == 0
     assert used[1] == "127.0.0.1:7100"
 
@@ -240,7 +240,7 @@ def test_an_unknown_context_is_refused(used: list[str], capsys: pytest.CaptureFi
     main.run(["context", "add", "prod", *PROD])
     for arguments in (["context", "use", "prd"], ["context", "remove", "prd"], ["probe", "sub", "--context", "prd"]):
         assert main.run(arguments) == reasons.unknown_context.exit_code
-        assert "The contexts are: local, prod." in capsys.readouterr().err
+        assert "Available contexts: local, prod." in capsys.readouterr().err
     assert used == []
 
 

@@ -1,4 +1,4 @@
-"""quiesce doctor: each check finds its mistake, and says what to do."""
+"""quiesce doctor: each check detects its problem and suggests a remedy."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def set_adjtimex_result(patch: pytest.MonkeyPatch, state: int) -> None:
 
 
 def use_unsynchronized_clock(daemon: HostedDaemon, patch: pytest.MonkeyPatch) -> HostedDaemon:
-    set_adjtimex_result(patch, 5)
+    set_adjtimex_result(patch, 5)  # TIME_ERROR in adjtimex(2)
     return daemon
 
 
@@ -106,18 +106,18 @@ def make_key_world_readable(daemon: HostedDaemon, _: pytest.MonkeyPatch) -> Host
 
 WRONG_HOSTS: dict[str, tuple[Callable[[HostedDaemon, pytest.MonkeyPatch], HostedDaemon], str]] = {
     "host ports": (use_occupied_port, "Node 1 cannot listen on 192.0.2.1:7201: Cannot assign requested address"),
-    "host connections": (use_unknown_host, "The host name in nowhere.invalid:17101 is not known"),
-    "host clock": (use_unsynchronized_clock, "No program synchronizes the clock"),
+    "host connections": (use_unknown_host, "Cannot resolve the host name in nowhere.invalid:17101"),
+    "host clock": (use_unsynchronized_clock, "clock is not synchronized"),
     "host limits": (use_low_open_files_limit, "may open only 1,024 files"),
     "host disks": (use_tmpfs, "is in memory (tmpfs)"),
-    "host certificates": (use_certificate_of_another_node, "belongs to node-1, and this is node 2"),
+    "host certificates": (use_certificate_of_another_node, "belongs to node-1, but this is node 2"),
     "host permissions": (make_key_world_readable, "All users of this machine can read"),
 }
 
 
 @pytest.fixture(autouse=True)
 def usual_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The machine of the tests may have no NTP, and a slow disk."""
+    """Simulate a healthy host, because the test machine may have a slow disk or no NTP."""
     set_adjtimex_result(monkeypatch, 0)
     monkeypatch.setattr(host, "measure_fsync_s", lambda _: 0.001)
     monkeypatch.setattr(host, "find_file_system_type", lambda _: "ext4")
@@ -146,10 +146,10 @@ def test_unsuitable_disks_are_reported(daemon: HostedDaemon, monkeypatch: pytest
         assert re.search(text, found())
     monkeypatch.setattr(host, "find_file_system_type", lambda _: "ext4")
     monkeypatch.setattr(host, "measure_fsync_s", lambda _: 0.05)
-    assert "fsync on the disk" in found()
+    assert "An fsync in" in found()
     monkeypatch.setattr(host, "measure_fsync_s", lambda _: 0.001)
     daemon = replace(daemon, disk_reserve=1 << 60)
-    assert "error: The disk of" in found()
+    assert "error: The disk for" in found()
 
 
 def test_data_and_backups_on_same_disk_are_reported(daemon: HostedDaemon, tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_invalid_certificates_are_reported(daemon: HostedDaemon, tmp_path: Path)
     (daemon.certificates / "ca.crt").write_bytes((tmp_path / "others/ca.crt").read_bytes())
     assert run_host_checks(daemon)[0].severity is Severity.ERROR
     (daemon.certificates / "tls.key").write_bytes((tmp_path / "others/node-1/tls.key").read_bytes())
-    assert "does not belong to" in run_host_checks(daemon)[0].text
+    assert "does not match the key" in run_host_checks(daemon)[0].text
     (daemon.certificates / "tls.crt").unlink()
     assert "tls.crt: No such file" in run_host_checks(daemon)[0].text
 
@@ -178,7 +178,7 @@ def test_unstarted_peer_is_a_warning(daemon: HostedDaemon) -> None:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         (found,) = run_host_checks(replace(daemon, join=(address,)))
-    assert (found.severity, found.text) == (Severity.WARNING, f"Nothing listens at {address}.".rstrip("."))
+    assert (found.severity, found.text) == (Severity.WARNING, f"Connection refused by {address}")
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_files_that_the_daemon_cannot_use_are_reported(
     daemon: HostedDaemon, monkeypatch: pytest.MonkeyPatch, key_owner: int, data_mode: int, missing_rights: list[str]
 ) -> None:
     def stat_with_other_owner(path: Path, **options: bool) -> os.stat_result:
-        """Only root can give files away."""
+        """Fake the file owner, because only root can call chown."""
         fields = list(read_stat(path, **options))
         fields[stat.ST_UID] = key_owner if path.name == "tls.key" else 12_345
         return os.stat_result(fields)

@@ -1,4 +1,4 @@
-"""quiesce_cli.terminal.commands.data.import_ and export: the lines that OrientDB's users know."""
+"""Import, export and diff-exports, including the output lines that imitate OrientDB's console."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_an_import_reads_standard_input(
         assert run(["import", "-", "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1"]) == code
     out, err = capsys.readouterr()
     assert "13 records" in out
-    assert "standard input ends too early, at byte 3000" in err
+    assert "standard input is truncated: unexpected end of file at byte 3000" in err
 
 
 def test_standard_input_does_not_fill_the_disk(
@@ -121,7 +121,7 @@ def test_standard_input_does_not_fill_the_disk(
     [
         (1, False, "The import into `x` is complete."),
         (1, True, "Nothing was imported."),
-        (2, False, "The import may be complete."),
+        (2, False, "The import may have completed."),
     ],
 )
 def test_interrupted_import_reports_its_outcome(
@@ -211,7 +211,7 @@ def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.Capt
         "record #9:3 is only on the left",
         "2 equal records; 3 differences.",
     ]
-    assert "Differences: 3" in err
+    assert "differences found: 3" in err
 
 
 def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:

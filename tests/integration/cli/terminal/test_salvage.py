@@ -1,4 +1,4 @@
-"""`quiesce nodes salvage`: what it says, what it asks, and what it refuses."""
+"""`quiesce nodes salvage`: its output, confirmation prompt and safety checks."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_dry_run_prints_log_end_and_changes_nothing(old: Path) -> None:
     done = run(old, "--dry-run")
     assert done.exit_code == 0, done.output
     assert "node 1 of cluster old. Its log ends at term 3, index 7." in done.output
-    assert "up to index 6. After it, the log has 1 command in 1 entry" in done.output
+    assert "up to index 6. After that index, the log contains 1 command in 1 entry" in done.output
     facts = json.loads(run(old, "--dry-run", json_lines=True).output)
     assert (facts["last_term"], facts["last_index"], facts["committed_index"], facts["applied_index"]) == (3, 7, 6, 6)
     assert read_tree(old) == before
@@ -62,7 +62,7 @@ def test_data_loss_warning_comes_before_any_change(old: Path, tmp_path: Path) ->
     done = run(old, "--data", tmp_path / "new", "--yes")
     assert done.exit_code == 0, done.output
     words = done.output
-    assert "Node 2 at 127.0.0.1:2 does not answer" in words
+    assert "Node 2 at 127.0.0.1:2 is unreachable" in words
     assert "Nodes 2, 3 may have had later writes" in words
     assert words.index("are lost") < words.index("has one node, 1, in")
     identity = read_identity(tmp_path / "new")
@@ -118,7 +118,7 @@ def test_reachable_peer_is_reported(old: Path, tmp_path: Path, answers: dict[str
     done = run(old, "--data", tmp_path / "new", "--yes")
     assert done.exit_code == 0
     assert "The address of node 2, 127.0.0.1:2, now belongs to cluster another." in done.output
-    assert "Node 3 at 127.0.0.1:3 answers, but has no leader. If it and this node are a majority" in done.output
+    assert "Node 3 at 127.0.0.1:3 is running, but has no leader. If it forms a majority with this node" in done.output
 
 
 def test_running_node_is_refused(old: Path, tmp_path: Path) -> None:

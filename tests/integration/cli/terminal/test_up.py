@@ -1,4 +1,4 @@
-"""quiesce up: who is started, restarted and stopped when, and what its directory may hold."""
+"""quiesce up: starting, restarting and stopping the daemons, and validating the cluster directory."""
 
 import asyncio
 import json
@@ -111,7 +111,7 @@ async def test_removed_node_is_not_restarted(monkeypatch: pytest.MonkeyPatch) ->
     await host.end_child(COORDINATOR, 0, after_s=1)
     await host.task
     assert host.events[2:] == ["100 SIGTERM coordinator"]
-    assert host.messages == ["node ended with code 10, and will not restart. Last line of its log: none"]
+    assert host.messages == ["node exited with code 10, and will not restart. Last log line: none"]
 
 
 @in_virtual_time
@@ -253,7 +253,7 @@ def test_options_that_contradict_existing_cluster_are_refused(
 ) -> None:
     write_layout(tmp_path, layout)
     assert run(["up", "--data", str(tmp_path), "--nodes", "5"]) == InvalidConfiguration.exit_code
-    assert "--nodes 5 contradicts the cluster in this directory, which has 2" in capsys.readouterr().err
+    assert "was created with --nodes 2, which cannot be changed" in capsys.readouterr().err
 
 
 def test_existing_cluster_gets_another_repository_and_keeps_it(
@@ -331,7 +331,7 @@ async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
     again = processes.pids["sleeps"]
     processes.stop()
     await asyncio.wait_for(running, 20)
-    assert said[0].startswith("ends ended with code 0; it restarts in 500 ms. Last line of its log: my last words")
+    assert said[0].startswith("ends exited with code 0; restarting in 500 ms. Last log line: my last words")
     assert any("sleeps was killed by SIGKILL" in line for line in said)
     assert has_exited(again)
 

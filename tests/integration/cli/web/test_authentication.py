@@ -1,4 +1,4 @@
-"""What strangers and guessers get from `quiesce web`. tests/e2e/security/test_web_attacks.py has the real cluster."""
+"""Unauthenticated callers and password guessing. tests/e2e/security/test_web_attacks.py uses a real cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient
 from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
-from quiesce.limits import HTTP_STRANGER_BYTES
+from quiesce.limits import HTTP_UNAUTHENTICATED_BYTES
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.access_pb2 import ROLE_READER
 from quiesce.v1.databases_pb2 import Database
@@ -47,7 +47,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebServer:
     return WebServer(AsyncClient("localhost:1", ca=create_authority(tmp_path)), "localhost:1", "localhost:2480")
 
 
-async def test_a_guesser_who_hangs_up_is_delayed_before_the_cache_and_the_owner_is_not(server: WebServer) -> None:
+async def test_aborted_password_guesses_throttle_only_their_source_address(server: WebServer) -> None:
     assert (await send_request(server, "GET", "/connect/d", LOGGED_IN)).status == 204
     for number in range(FAILURES_WITHOUT_DELAY + 1):
         headers = {"Authorization": f"Basic {base64.b64encode(b'ada:%d' % number).decode()}"}
@@ -60,14 +60,14 @@ async def test_a_guesser_who_hangs_up_is_delayed_before_the_cache_and_the_owner_
     assert (await send_request(server, "GET", "/connect/d", LOGGED_IN)).status == 204
 
 
-async def test_a_stranger_gets_no_names_and_little_memory(server: WebServer) -> None:
+async def test_unauthenticated_caller_cannot_list_databases_or_send_large_bodies(server: WebServer) -> None:
     assert (await send_request(server, "GET", "/listDatabases")).status == 401
-    answer = await send_request(server, "POST", "/status/session", body=b" " * (HTTP_STRANGER_BYTES + 1))
+    answer = await send_request(server, "POST", "/status/session", body=b" " * (HTTP_UNAUTHENTICATED_BYTES + 1))
     assert (answer.status, answer.json["reason"]) == (413, "REQUEST_TOO_LARGE")
 
 
 async def test_an_upload_needs_its_right_first(server: WebServer) -> None:
-    assert "lacks the right schema" in (await send_request(server, "POST", "/import/d", LOGGED_IN, b"x")).error
+    assert "needs the access right `schema`" in (await send_request(server, "POST", "/import/d", LOGGED_IN, b"x")).error
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ LIMIT = "one statement in `quiesce web`"
 
 @pytest.fixture(autouse=True)
 def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The first statement would pay for it.
+    # Load the parser now, so that its memory does not count against the first statement.
     get_parser()
     monkeypatch.setattr(capacity, "HTTP_STATEMENT_BYTES", 4 * MEBIBYTE)
 
@@ -64,7 +64,7 @@ async def test_a_statement_that_needs_much_memory_is_refused(client: AsyncClient
     assert (await send_request(server, "POST", "/command/d/sql", LOGGED_IN, b"SELECT 1")).status == 200
 
 
-async def test_the_limit_does_not_deny_an_earlier_change(client: AsyncClient, cluster: ScriptedServers) -> None:
+async def test_memory_limit_error_warns_about_earlier_writes(client: AsyncClient, cluster: ScriptedServers) -> None:
     steps = [{"type": "script", "script": f"INSERT INTO P SET n = 1; SELECT {build_text('a', 7)}.length()"}]
     body = json.dumps({"operations": steps}).encode()
     answer = await send_request(WebServer(client, "", "localhost:2480"), "POST", "/batch/d", LOGGED_IN, body)

@@ -15,7 +15,7 @@ async def send_batch(client: AsyncClient, kind: str, *records: dict[str, str]) -
 
 
 async def test_batch_cannot_change_the_class_of_a_record(client: AsyncClient) -> None:
-    assert "cannot become" in (await send_batch(client, "u", {"@rid": "#6:0", "@class": "E"})).error
+    assert "cannot change the class" in (await send_batch(client, "u", {"@rid": "#6:0", "@class": "E"})).error
 
 
 async def test_link_to_the_temporary_id_of_another_record_is_refused(client: AsyncClient) -> None:

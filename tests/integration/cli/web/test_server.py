@@ -37,7 +37,7 @@ FOREIGN = [
     {"Origin": "http://localhost:3000"},
     {"Sec-Fetch-Site": "cross-site"},
     {"Sec-Fetch-Site": "same-site"},
-    # The name of the site leads to this server's address.
+    # DNS rebinding: the attacker's host name resolves to this server.
     {"Host": "evil.example:2480", "Origin": "http://evil.example:2480", "Sec-Fetch-Site": "same-origin"},
     {"Host": ""},
 ]
@@ -172,7 +172,7 @@ async def test_internal_error_shows_no_details(server: WebServer, monkeypatch: p
     monkeypatch.setattr(AsyncRawClient, "list_databases", lambda _: 1 / 0)
     answer = await send_request(server, "GET", "/listDatabases")
     assert answer.status == 500
-    assert "log of `quiesce web`" in answer.error
+    assert "`quiesce web` log" in answer.error
     assert "division" not in answer.error
 
 
@@ -285,7 +285,7 @@ def test_invalid_studio_archive_is_refused(tmp_path: Path) -> None:
         Studio(other)
     with zipfile.ZipFile(other, "w") as files:
         files.writestr("README", "x")
-    with pytest.raises(FileUnusable, match="not OrientDB Studio"):
+    with pytest.raises(FileUnusable, match="not an OrientDB Studio archive"):
         Studio(other)
 
 

@@ -22,7 +22,7 @@ async def test_concurrent_requests_are_batched_and_get_own_responses(
     rids = [RID(9, position) for position in range(60)]
     found = await asyncio.gather(*(database.get([rid]) for rid in rids))
     assert [list(one) for one in found] == [[rid] for rid in rids]
-    # Two calls to each of the nodes at most.
+    # At most two calls to each of the three nodes.
     assert 0 < sum(node.calls.count("Combine") for node in cluster.nodes) <= 6
 
 
@@ -66,7 +66,7 @@ async def test_hung_node_delays_only_one_further_request(
             await reached.wait()
             monkeypatch.setattr(batching, "LINGER_S", 0.1)
             await database.get([RID(9, 1)])
-            # Only the first one has waited.
+            # Only the first read after the hang waits for the linger time.
             monkeypatch.setattr(batching, "LINGER_S", 60.0)
             for _ in range(3):
                 await database.get([RID(9, 1)])

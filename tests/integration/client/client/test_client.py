@@ -1,4 +1,4 @@
-"""The client against nodes that misbehave: what is asked where, and that nothing is applied twice."""
+"""The client routes and retries requests around faulty nodes, and never applies a write twice."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ WRITE = [create({"a": 1}, class_name="P")]
 
 @pytest.fixture
 async def impatient(cluster: ScriptedServers) -> AsyncIterator[AsyncClient]:
-    """A client that soon gives up an attempt at a node that hangs."""
+    """A client with a short attempt timeout, so that it quickly abandons a hung node."""
     async with AsyncClient(cluster.addresses[:1], timeout=60, attempt_timeout=2) as client:
         yield client
 
@@ -72,7 +72,7 @@ async def test_finds_the_members_and_spreads_reads(cluster: ScriptedServers, cli
 async def test_unreachable_seed_does_not_delay_discovery(
     cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first node never answers, and the client never gives it up. So a client that waits for it fails."""
+    """The probe of the first node neither completes nor times out, so a client that waited for it would fail."""
     monkeypatch.setattr(calls_module, "PROBE_TIMEOUT_S", 3_600)
     cluster.nodes[0].before["ListMembers"] = [hang(3_600)]
     async with AsyncClient(["127.0.0.1:1", *cluster.addresses]) as client:
@@ -122,7 +122,7 @@ async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, 
         node.before["GetStatus"] = [hang() for _ in range(20)]
     for _ in range(10):
         await impatient.database("d").get([])
-    # Each of the two costs one call one attempt, and is then left alone.
+    # Each hung node is tried once, and is then avoided.
     assert calls(cluster, "Get") == [1, 1, 10]
 
 
@@ -193,7 +193,7 @@ async def test_slow_read_times_out(cluster: ScriptedServers) -> None:
 
 
 async def test_expired_session_is_replaced_if_write_was_not_applied(cluster: ScriptedServers) -> None:
-    # With time for a busy machine: an attempt that is given up may have been applied.
+    # Use long timeouts for busy machines, because an attempt that times out may have been applied.
     async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=20) as client:
         await client.database("d").write(WRITE)
         cluster.expire_sessions()
@@ -213,12 +213,12 @@ async def test_expired_session_after_lost_response_raises_outcome_unknown(
 
 async def test_many_writes_in_flight_are_each_applied_once(cluster: ScriptedServers) -> None:
     cluster.nodes[0].after["Write"] = [drop_response() if n % 3 == 0 else hang(0) for n in range(200)]
-    # With time for a busy machine, because these answers are lost, not late.
+    # Long timeouts tolerate a busy machine. They cost no time, because these responses are dropped, not delayed.
     async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=10) as client:
         await asyncio.gather(*(client.database("d").write(WRITE) for _ in range(300)))
         assert sorted(sequence for _, sequence in cluster.applied) == list(range(1, 301))
         assert cluster.opened_sessions == 1
-        # All have been answered: the next write says so.
+        # The next write acknowledges all earlier responses.
         await client.database("d").write(WRITE)
     assert cluster.last_write.acknowledged_through == 300
 
@@ -291,7 +291,7 @@ async def test_change_is_retried_if_certainly_not_applied(cluster: ScriptedServe
 async def test_another_cluster_at_the_same_address_is_refused(cluster: ScriptedServers, client: AsyncClient) -> None:
     await client.database("d").get([])
     cluster.cluster_id = "c2"
-    with pytest.raises(WrongCluster, match="cluster c2, not c1"):
+    with pytest.raises(WrongCluster, match="cluster c2, but expected cluster c1"):
         await client.database("d").get([])
 
 
@@ -314,7 +314,7 @@ async def test_a_scan_that_breaks_midway_raises_unless_it_may_resume(
         await positions(client)
     cluster.min_indexes.clear()
     assert await positions(client, resume=True) == [0, 1, 2]
-    # Never at a node that shows an earlier moment than what came already.
+    # A resumed scan must not read an older state than the log index that the scripted nodes reported, 41.
     assert cluster.min_indexes[0] == 0
     assert set(cluster.min_indexes[1:]) == {41}
 
@@ -384,7 +384,7 @@ async def test_oversized_write_is_refused_before_sending(client: AsyncClient) ->
     database = client.database("d")
     with raises_error(reasons.record_too_large, match=f"{RECORD_BYTES + 1} bytes"):
         await database.write([large])
-    with pytest.raises(BatchTooLarge, match="16777216 bytes"):
+    with pytest.raises(BatchTooLarge, match="bytes, and the limit is 16777216"):
         await database.write([create(b"x" * (6 << 20), class_name="P")] * 3)
     with pytest.raises(BatchTooLarge, match="operations"):
         await database.write(WRITE * 10_001)
@@ -422,7 +422,7 @@ async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServ
 
 
 def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
-    """Deliver a copy of a write that was sent, as it may still lie in a socket."""
+    """Deliver a delayed duplicate of an earlier write, and check that the cluster rejects it."""
     session_id = cluster.last_write.session_id
     with raises_error(reasons.sequence_reused, reasons.outcome_forgotten):
         cluster.write(
@@ -438,7 +438,7 @@ async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(c
         # The oldest open write keeps the cluster from forgetting those after it.
         cluster.held[2] = asyncio.Event()
         open_write = asyncio.create_task(database.write(WRITE))
-        # It takes its number at once.
+        # Let the write allocate its sequence number.
         await asyncio.sleep(0)
         leader.before["Write"] = [hang() for _ in range(50)]
         with pytest.raises(OutcomeUnknown):
@@ -465,7 +465,7 @@ async def test_write_returns_outcome_found_by_settling(
         cluster.silent = "after"
         assert len(await database.write(WRITE)) == 1
         cluster.silent = "before"
-        with pytest.raises(Unavailable, match="nothing will be changed later"):
+        with pytest.raises(Unavailable, match="will not be applied later"):
             await database.write(WRITE)
         check_late_copy_is_refused(cluster, 3)
         assert [sequence for _, sequence in cluster.applied] == [1, 2]
@@ -489,7 +489,7 @@ async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: 
     assert len(cluster.applied) == 1
 
 
-async def test_not_applied_is_certain_and_all_else_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reported_write_outcomes_are_correct_under_random_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     # A leader that hangs is asked again soon enough for a write that may take less than a second.
     monkeypatch.setattr(calls_module, "MIN_PROBE_INTERVAL_S", 0.01)
     monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.5)
@@ -551,7 +551,7 @@ async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[s
 
 
 class Stream:
-    """Takes a moment to end a step that is cancelled, as a call to a node does."""
+    """A stream that takes a moment to clean up after cancellation, like a call to a node."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -594,7 +594,7 @@ class _Coordinator(jobs_pb2_grpc.JobsServicer, policies_pb2_grpc.PoliciesService
     def __init__(self, *, silent: bool) -> None:
         self.silent = silent
         self.asked = 0
-        # The next calls that it refuses.
+        # The number of upcoming calls to reject.
         self.refusals = 0
         self.refusal: QuiesceError = ServerOverloaded(address="n:1", detail="it is busy", retry_ms=100)
 
@@ -717,7 +717,7 @@ async def test_requests_wait_at_in_flight_limit(cluster: ScriptedServers, client
     # Writes do not wait for reads. A read that cannot begin within its time says why.
     await database.write(WRITE)
     assert sum(calls(cluster, "Get")) == before + 8
-    with pytest.raises(NoAnswer, match="earlier requests of this client"):
+    with pytest.raises(NoAnswer, match="earlier requests from this client"):
         await database.get([RID(9, 0)], timeout=0.1)
     answered.set()
     assert [list(found) for found in await asyncio.gather(*reads)] == [[RID(9, position)] for position in range(40)]

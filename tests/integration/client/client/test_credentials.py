@@ -1,4 +1,4 @@
-"""Credentials are a value: what each client trusts and presents, and what it refuses to send without TLS."""
+"""Per-client credentials: what each client trusts and presents, and what it refuses to send without TLS."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None
 
 
 def test_daemons_and_commands_pass_their_credentials() -> None:
-    """The defaults of a client lack the certificate of a daemon, and the option `--context`."""
+    """A client's default credentials ignore both the daemon certificate and the `--context` option."""
     names = {client_class.__name__ for client_class in CLIENT_CLASSES}
     without_credentials = [
         f"{path.relative_to(ROOT)}:{call.lineno}"

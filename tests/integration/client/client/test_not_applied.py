@@ -1,4 +1,4 @@
-"""A change that was applied is never reported as `NotApplied`, whatever refuses the requests after it."""
+"""A change that was applied is never reported as `NotApplied`, even if later requests are rejected."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_unsettled_write_blocks_later_calls(cluster: ScriptedServers) -> N
         with pytest.raises(NotAuthenticated):
             await database.get([])
         leader.before["Write"] = [refuse(errors.NotAllowed(user="ada", right="write"))] * 20
-        with raises_error(reasons.earlier_write_open, match="lacks the right"):
+        with raises_error(reasons.earlier_write_open, match="needs the access right"):
             await database.get([])
         leader.before["Write"] = []
         await database.write(WRITE)

@@ -1,4 +1,4 @@
-"""A client with the addresses of several clusters: which one it chooses, and what a move does to its calls."""
+"""A client with the addresses of several clusters: which one it chooses, and how failover affects its calls."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ async def test_queries_beyond_view_limit_wait(cluster: ScriptedServers) -> None:
                 await asyncio.sleep(0.01)
             return found
 
-        # The queries with a place need threads while all others wait for a place.
+        # Queries that hold a view must still get threads while the others wait for a view.
         assert await asyncio.gather(*(count() for _ in range(60))) == [3] * 60
 
 

@@ -27,7 +27,7 @@ def list_page(request: ListDatabasesRequest) -> ListDatabasesResponse:
 
 
 @pytest.mark.parametrize(("allowed", "limit"), [(0, RESPONSE_BYTES), (7, 7), ((1 << 32) - 1, MESSAGE_BYTES)])
-def test_the_limit_is_that_of_the_request_or_the_default_of_grpc_clients(allowed: int, limit: int) -> None:
+def test_response_limit_comes_from_request_or_grpc_default(allowed: int, limit: int) -> None:
     assert get_max_response_bytes(GetDatabaseRequest(max_response_bytes=allowed)) == limit
 
 
@@ -111,13 +111,13 @@ async def test_overload_status_has_retry_info(retry_ms: int) -> None:
     assert status.details[1].Unpack(retry)
     assert info.metadata["retry_ms"] == str(retry_ms)
     assert retry.retry_delay.ToMilliseconds() == retry_ms
-    # A duration of a second or more in nanoseconds alone is none.
+    # A protobuf Duration is invalid if `nanos` amounts to a second or more.
     assert retry.retry_delay.nanos < 1_000_000_000
 
 
 @pytest.mark.parametrize("name", ["x" * 1_000_000, "\N{SNOWMAN}" * 5_000, "a\0b" * 3_000])
 async def test_error_with_any_field_values_reaches_client(name: str) -> None:
-    # The details travel as metadata, of which a caller takes 8 KiB.
+    # The details are sent as metadata, which clients limit to 8 KiB.
     found = from_rpc_error(await call_failing_server(UnknownClass(class_name=name, database="shop")), addresses="a")
     assert type(found) is UnknownClass
     assert found.fields["database"] == "shop"

@@ -108,7 +108,7 @@ def test_transaction_cannot_drop_a_later_edge(graph: SqlDatabase, statement: str
     assert check_edges(graph) == [("Ada", "Bob"), ("Ada", "Cy")]
 
 
-def test_graph_is_whole_after_each_batch_of_a_deletion(graph: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_graph_is_consistent_after_each_delete_batch(graph: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "MAX_DETACHED_EDGES", 3)
     graph.write([create_edge(CY, ADA, class_name="Knows")] * 10)
     edge_counts = []
@@ -190,7 +190,7 @@ def test_change_does_not_return_a_later_change(graph: SqlDatabase, monkeypatch: 
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_record_operations_keep_the_graph_whole(graph: SqlDatabase, *, in_transaction: bool) -> None:
+def test_record_operations_keep_the_graph_consistent(graph: SqlDatabase, *, in_transaction: bool) -> None:
     session = begin(graph)
     write = session.stage_operations if in_transaction else graph.write
     for operation, error in [

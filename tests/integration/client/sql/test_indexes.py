@@ -141,7 +141,7 @@ def test_generated_statements_give_equal_rows_with_and_without_indexes(
                 compare_queries(plain, indexed, 4)
 
 
-def test_values_at_the_edges_of_the_rules_give_equal_rows(database: SqlDatabase) -> None:
+def test_boundary_values_give_equal_rows_with_and_without_indexes(database: SqlDatabase) -> None:
     """Each case needs one rule for wide ranges, which generated queries seldom meet."""
     database.run("CREATE CLASS T", *(f"CREATE PROPERTY T.{name}" for name in ("d DOUBLE", "l LONG", "t DATETIME")))
     database.run("CREATE PROPERTY T.s STRING", "CREATE PROPERTY T.tags EMBEDDEDLIST STRING")
@@ -284,10 +284,10 @@ def test_a_wide_range_with_a_limit_stops_like_a_scan(people: SqlDatabase) -> Non
     ("clauses", "reason"),
     [
         ("ORDER BY name LIMIT 1", "P.name is not used: its keys sort by code point"),
-        ("ORDER BY id", "P.id is not used: its order is used only"),
+        ("ORDER BY id", "P.id is not used: it can sort only by the first ORDER BY field"),
         ("ORDER BY rank LIMIT 1", "P.rank is not used: it omits records whose rank is null"),
         ("WHERE b = 1", "ab is not used: the condition does not limit its first field, a,"),
-        ("WHERE id = 1 OR other = 2", "P.id is not used: no index answers `other = 2`"),
+        ("WHERE id = 1 OR other = 2", "P.id is not used: no index covers `other = 2`"),
         ("WHERE id = 'one'", "P.id is not used: `one` is not a key of type INTEGER"),
         ("WHERE id = a", "P.id is not used: the value may differ"),
         ("WHERE new = 1", "P.new is not used: it is still being built"),

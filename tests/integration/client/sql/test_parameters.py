@@ -56,7 +56,7 @@ def test_parameter_value_round_trips_unchanged(memory: SqlDatabase) -> None:
     assert (found.rid, found.version, found.class_name) == (ada.rid, 1, "Person")
 
 
-# Everything that could end a text, a comment or a statement.
+# Everything that could terminate a string, a comment or a statement.
 FRAGMENTS = (
     "'", '"', "`", "\\", "--", "/*", "*/", ";", ":b", "?", "%", " or 1 = 1", "#6:0", " delete from Person ", "\n", "a",
 )  # fmt: skip
@@ -146,7 +146,7 @@ def test_records_can_be_targets_edge_endpoints_and_values(memory: SqlDatabase) -
         ("select from Person where at < :now", [], {"now": datetime(2026, 1, 1)}, "`:now` is a datetime without"),  # noqa: DTZ001
         ("select :n", [], {"n": [10**4_000]}, "`:n` has more than 4,000 digits"),
         ("select from ?", [5], {}, "the target of a statement"),
-        ("select from Person limit ?", ["1"], {}, "whole number"),
+        ("select from Person limit ?", ["1"], {}, "must be integers"),
     ],
 )
 def test_errors_name_the_parameter(text: str, values: list[Any], named: dict[str, Any], message: str) -> None:

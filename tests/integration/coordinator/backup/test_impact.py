@@ -1,4 +1,4 @@
-"""The report of what a backup cost clients, on the cluster in one process."""
+"""Measuring a backup's impact on client latency, on an in-process cluster."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import LeadingJobs, new_repository
 
 VIRTUAL_TIME = True
-QUICK = 1_000
-SLOW = 200_000
+QUICK_US = 1_000
+SLOW_US = 200_000
 
 
 @pytest.fixture(autouse=True)
@@ -65,7 +65,7 @@ async def test_latency_is_reported_and_all_nodes_get_the_rate_limit(
 ) -> None:
     cluster, leading, repository = jobs
     cluster.writes = 500
-    cluster.write_us = SLOW
+    cluster.write_us = SLOW_US
     cluster.worker_may_end.clear()
     running = await leading.start_backup(CreateBackupRequest(rate_limit=77_000), repository)
     await async_until(lambda: running.job.backup.clients.HasField("during"))
@@ -74,21 +74,21 @@ async def test_latency_is_reported_and_all_nodes_get_the_rate_limit(
         pass
     assert running.job.state == JOB_STATE_SUCCEEDED
     assert cluster.rates == {1: [77_000], 2: [77_000], 3: [77_000]}
-    assert running.job.backup.clients.during.writes_p99_us == SLOW
+    assert running.job.backup.clients.during.writes_p99_us == SLOW_US
     assert running.job.backup.clients.timeline
     assert sum(event.text.startswith("clients waited 200 ms for writes") for event in running.job.events) == 1
     impact = open_repository(repository).read_manifest(running.job.snapshot_id).impact
     assert impact is not None
     # The manifest has the totals only.
     assert impact["clients"].keys() == {"before", "during"}
-    assert impact["clients"]["during"]["writes"]["p99_us"] == SLOW
+    assert impact["clients"]["during"]["writes"]["p99_us"] == SLOW_US
 
 
 async def test_takeover_keeps_baseline(tmp_path: Path) -> None:
     cluster = LoadedCluster(tmp_path)
     repository = new_repository(tmp_path)
     cluster.writes = 500
-    cluster.write_us = SLOW
+    cluster.write_us = SLOW_US
     cluster.worker_may_end.clear()
     one = LeadingJobs(cluster)
     one.start()
@@ -97,7 +97,7 @@ async def test_takeover_keeps_baseline(tmp_path: Path) -> None:
     await async_until(lambda: running.job.step == BackupStep.SNAPSHOT)
     await running.commit()
     await one.die()
-    cluster.write_us = QUICK
+    cluster.write_us = QUICK_US
     two = LeadingJobs(cluster, name="two")
     two.start()
     await two.jobs.ready.wait()
@@ -105,7 +105,7 @@ async def test_takeover_keeps_baseline(tmp_path: Path) -> None:
     await async_until(lambda: two.jobs.find_runner(running.job.id) is None)
     record = await two.jobs.find_job(running.job.id)
     assert record.state == JOB_STATE_SUCCEEDED
-    assert record.backup.clients.before.writes_p99_us == SLOW
+    assert record.backup.clients.before.writes_p99_us == SLOW_US
     await two.stop()
 
 
@@ -127,7 +127,7 @@ async def test_measurement_errors_never_fail_backup(tmp_path: Path, error: Excep
     cluster = LoadedCluster(tmp_path)
     cluster.hooks["get_client_latency"] = fails
     cluster.writes = 500
-    cluster.write_us = QUICK
+    cluster.write_us = QUICK_US
     cluster.worker_may_end.clear()
     leading = LeadingJobs(cluster)
     leading.start()
@@ -145,7 +145,7 @@ async def test_measurement_errors_never_fail_backup(tmp_path: Path, error: Excep
 
 @dataclass
 class FakeLatencyNodes:
-    """Nodes by what they answer: what a write took, or an error."""
+    """Fake nodes. `answers` maps each node id to its write latency in microseconds, or to an error."""
 
     answers: dict[int, int | errors.QuiesceError]
     asked: list[tuple[int, int]] = field(default_factory=list)
@@ -166,11 +166,11 @@ LATE = errors.DeadlineExceeded(operation="it", seconds=1)
 
 
 async def test_poll_sums_latencies_of_the_nodes_that_answer() -> None:
-    nodes = FakeLatencyNodes({1: QUICK, 2: SLOW, 3: DOWN, 4: LATE})
+    nodes = FakeLatencyNodes({1: QUICK_US, 2: SLOW_US, 3: DOWN, 4: LATE})
     watch = LatencyMonitor(nodes, tuple(nodes.answers))
     look = await watch.poll_latencies()
-    assert look.writes.counts == {QUICK: 500, SLOW: 500}
-    assert look.summary == ClientWait(seconds=1, writes=1_000, writes_p50_us=QUICK, writes_p99_us=SLOW)
+    assert look.writes.counts == {QUICK_US: 500, SLOW_US: 500}
+    assert look.summary == ClientWait(seconds=1, writes=1_000, writes_p50_us=QUICK_US, writes_p99_us=SLOW_US)
     nodes.asked.clear()
     await watch.poll_latencies()
     # Each node continues after the last second that it has reported.
@@ -179,17 +179,17 @@ async def test_poll_sums_latencies_of_the_nodes_that_answer() -> None:
 
 
 async def test_tracker_sums_samples_and_skips_polls_without_an_answer() -> None:
-    nodes = FakeLatencyNodes({1: QUICK})
+    nodes = FakeLatencyNodes({1: QUICK_US})
     reports = asyncio.Queue[ClientImpact]()
     tracker = ImpactTracker(LatencyMonitor(nodes, (1,)), None)
     async with tracker.measure(reports.put_nowait):
         await reports.get()
         nodes.answers[1] = DOWN
         await async_until(lambda: len(nodes.asked) > 2)
-        nodes.answers[1] = SLOW
+        nodes.answers[1] = SLOW_US
         impact = await reports.get()
-    assert impact.during == ClientWait(seconds=2, writes=1_000, writes_p50_us=QUICK, writes_p99_us=SLOW)
-    assert [point.writes_p99_us for point in impact.timeline] == [QUICK, SLOW]
+    assert impact.during == ClientWait(seconds=2, writes=1_000, writes_p50_us=QUICK_US, writes_p99_us=SLOW_US)
+    assert [point.writes_p99_us for point in impact.timeline] == [QUICK_US, SLOW_US]
 
 
 def calls(number: int, us: int) -> Latencies:

@@ -1,4 +1,4 @@
-"""If the coordinator of a job dies, is suspended or is stopped, another coordinator continues the job."""
+"""If the coordinator of a job dies, is suspended or is stopped, another coordinator took over the job."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def test_another_coordinator_resumes_from_any_step(
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
         if step == "choose":
-            # The check of the repository asks for the statuses too. It ends with the note of the job.
+            # The repository check also requests the statuses, so hang only after it has written the job's marker.
             held.setitem(cluster.hooks, name, lambda: Path(repository, "writers").exists() and hang())
         elif owner is DaemonAdmin:
             held.setitem(cluster.hooks, name, hang)
@@ -92,7 +92,7 @@ async def test_another_coordinator_resumes_from_any_step(
     assert len(await two.snapshots.get(repository).list_snapshots()) == 1
     assert len(cluster.drained) == (2 if step in ("propose", "snapshot", "fence", "publish") else 1)
     assert cluster.lease is None
-    assert any("continues the job" in event.text for event in record.events)
+    assert any("took over the job" in event.text for event in record.events)
     await two.stop()
 
 
@@ -140,7 +140,7 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
     repository = new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
-    # The other one wrote to the document and then lost the lead again.
+    # Simulate another coordinator that updated the job and then lost leadership.
     journal = history(cluster)
     [entry] = await journal.list_newest_first()
     await journal.compare_and_set(entry, replace(entry.value, attempts=2))
@@ -202,7 +202,7 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
 
     async def overtaken(self: JobStore, entry: StoredDocument[Job], value: Job, renewal: Any) -> Any:
         if words:
-            # It was on its way when the next one read the journal.
+            # The old coordinator's write was still in flight when its successor read the job.
             [stored] = await self.list_newest_first()
             await self.compare_and_set(stored, replace(stored.value, step=words.pop()))
         return await advance(self, entry, value, renewal)
@@ -215,7 +215,7 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     assert record.state == JOB_STATE_SUCCEEDED, record
     assert not words
     await two.jobs.ready.wait()
-    # The end is in the journal a moment before the next job may begin.
+    # The result is stored shortly before the next job is allowed to start.
     await async_until(lambda: two.jobs.find_runner(record.id) is None)
     assert (await two.start_backup(CreateBackupRequest(lease_ms=5_000), repository)).job.id != record.id
 
@@ -339,7 +339,7 @@ async def test_hanging_repositories_do_not_take_all_threads() -> None:
     release = ThreadGate()
     waiting = [asyncio.create_task(threads.run("r", release.wait)) for _ in range(2)]
     await async_until(lambda: threads.slots.used == 2)
-    with pytest.raises(errors.RepositoryBusy, match="2 earlier calls"):
+    with pytest.raises(errors.RepositoryBusy, match="2 pending"):
         await threads.run("r", hang.is_set)
     release.set()
     await asyncio.gather(*waiting)

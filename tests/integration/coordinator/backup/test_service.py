@@ -101,7 +101,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     coordinator, client = running
     with pytest.raises(errors.UnknownDatabase, match="atlantis"):
         await back_up(client, databases=["atlantis"])
-    assert cluster.lease is None, "a node left rotation for nothing"
+    assert cluster.lease is None, "a node was drained unnecessarily"
     seen = await collect((await client.create()).watch())
     job = seen[-1].job
     assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
@@ -315,8 +315,8 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
     cluster.hooks["checkpoint_answer"] = lose_checkpoint
     job = await back_up(client, node_id=wanted)
     assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
-    assert cluster.drained == taken, "one that the user named is tried again"
-    assert any("has no checkpoint" in event.text for event in job.events)
+    assert cluster.drained == taken, "an explicitly requested node is retried"
+    assert any("cannot find the checkpoint" in event.text for event in job.events)
 
 
 async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
@@ -467,7 +467,7 @@ async def test_a_repository_that_is_gone_is_not_replaced_by_an_empty_one(
     mount.rename(tmp_path / "elsewhere")
     mount.mkdir()
     drained = len(cluster.drained)
-    with pytest.raises(errors.RepositoryMissing, match="mount it"):
+    with pytest.raises(errors.RepositoryMissing, match="file system is mounted"):
         await back_up(client, repository="mount")
     assert (len(cluster.drained), list(mount.iterdir())) == (drained, [])
     await back_up(client, repository="mount", create_repository=True)
@@ -644,7 +644,7 @@ async def test_feed_subscribers_get_last_item_and_end() -> None:
     feed.publish(-1)
     early = [asyncio.create_task(collect_feed(feed)) for _ in range(2)]
     await asyncio.sleep(0)
-    # Far more than is kept, before anyone reads.
+    # Overflow the backlog before any subscriber reads.
     for item in range(BACKLOG * 3):
         feed.publish(item)
     feed.close()

@@ -1,4 +1,4 @@
-"""Policies with their client, on the cluster in one process, by a clock that the test moves."""
+"""Backup policies and their client, on an in-process cluster with a fake clock."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ class Coordinator:
         Scheduler.wake(self.scheduler)
 
     async def die(self) -> None:
-        """End without giving anything back."""
+        """Simulate a crash, which releases no leases."""
         self.dead = True
         await self.leading.die()
 
@@ -153,7 +153,7 @@ async def list_job_ids(coordinator: Coordinator, state: str = "succeeded") -> li
 
 
 async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succeeded") -> list[str]:
-    """Wait until so many jobs are in a state, and no run is under way."""
+    """Wait until `count` jobs are in `state` and no policy is running."""
 
     async def are() -> bool:
         idle = not any(entry.value.backups.table.running for entry in await coordinator.policies.load_all())
@@ -188,7 +188,7 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
         START + HOUR,
         START + 2 * HOUR,
     ]
-    # The next moment, the next job; the other replica's turn.
+    # The next scheduled run uses the other replica.
     coordinator.at(START + 2 * HOUR)
     assert len(await wait_for_jobs(coordinator, 2)) == 2
     assert coordinator.cluster.drained == [2, 3]
@@ -299,7 +299,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     await wait_for_jobs(coordinator, 2, "failed")
     policy = (await client.get("hourly")).proto
     assert (policy.failures, policy.alarm) == (2, True)
-    assert any(event.text.startswith("ALARM: 2 failed") for event in policy.events)
+    assert any(event.text.startswith("ALARM: ") and "consecutive failures: 2)" in event.text for event in policy.events)
     # No further attempt, until the next run.
     coordinator.at(START + HOUR + 30 * MINUTE)
     await asyncio.sleep(0.1)
@@ -330,7 +330,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
 
     await async_until(refused)
     await client.update("wrong", paused=True)
-    # Somebody's backup is under way: that will be over.
+    # A manual backup is running. That is temporary, so the policy waits.
     cluster.worker_may_end.clear()
     await coordinator.leading.start_backup(CreateBackupRequest(), "")
     await async_until(lambda: cluster.drained)
@@ -338,13 +338,13 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     await client.run("hourly")
 
     async def waits() -> bool:
-        return any("waits" in event.text for event in (await client.get("hourly")).events)
+        return any("is waiting" in event.text for event in (await client.get("hourly")).events)
 
     await async_until(waits)
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 2)
     # There is one event, even after several attempts.
-    assert sum("waits" in event.text for event in (await client.get("hourly")).events) == 1
+    assert sum("is waiting" in event.text for event in (await client.get("hourly")).events) == 1
 
 
 async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster) -> None:
@@ -404,7 +404,7 @@ async def test_hanging_repository_does_not_delay_other_policies(running: tuple[C
     assert [job.policy for job in await coordinator.jobs.list_jobs()] == ["b"]
     coordinator.repositories.offsite_timeout.set()
     await wait_for_jobs(coordinator, 1, "failed")
-    assert "has not answered" in (await client.get("a")).last_error
+    assert "has not responded" in (await client.get("a")).last_error
 
 
 @pytest.mark.parametrize("died", ["before the job began", "during the job", "after the job had ended"])
@@ -424,7 +424,7 @@ async def test_next_coordinator_continues_run(
     async with serving(first) as client:
         await create_from_spec(client, make_policy_spec(retry_pause_ms=MINUTE))
         if died == "after the job had ended":
-            # The news does not reach the scheduler.
+            # The scheduler is not notified that the job finished.
             monkeypatch.setattr(first.scheduler, "wake", lambda: None)
         first.at(START + HOUR)
 
@@ -518,7 +518,7 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
     assert await warnings(1, "") == []
     assert await warnings(2, daily=30, keep_last=30, weekly=4) == []
     [forever] = await warnings(3)
-    assert "for ever" in forever
+    assert "forever" in forever
     assert "`offsite` locks it for 30 days" in forever
     for number, rules in enumerate(
         [{"daily": 31}, {"hourly": 31}, {"keep_last": 31}, {"monthly": 1}, {"minimum": 31, "daily": 1}]
@@ -551,7 +551,7 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
     assert [event.text for event in after.events] == [*(one.text for one in before.events), "changed: rate_limit"]
     after.spec.rate_limit = 0
     assert after.spec == before.spec
-    # Back to the default; and a schedule of the other kind takes the place of the first.
+    # Unset fields return to their defaults, and a cron schedule replaces the interval.
     change = policies_pb2.PolicySpec(schedule=policies_pb2.Schedule(cron="0 3 * * *"))
     changed = (
         await update_from_spec(client, "hourly", change, ["schedule.cron", "schedule.retries", "retention.daily"])
@@ -569,7 +569,7 @@ async def test_concurrent_updates_are_all_applied(
     named = make_policy_spec()
     named.databases.append("shop")
     await create_from_spec(client, named)
-    # Each has seen the policy before another one changes it.
+    # Make all updates read the policy before any of them writes it.
     cluster.hooks["get_definition"] = lambda _: asyncio.sleep(0.05)
     spec = policies_pb2.PolicySpec(rate_limit=5, lease_ms=60_000)
     spec.retention.daily = 4

@@ -165,7 +165,7 @@ async def test_latest_means_this_cluster_in_a_shared_repository(site: Site) -> N
 
 
 @pytest.mark.parametrize("packs_are_gone", [False, True])
-async def test_deletion_under_a_reader_is_named_and_is_no_damage(site: Site, packs_are_gone: bool) -> None:
+async def test_snapshot_deleted_during_a_read_is_not_reported_as_damaged(site: Site, packs_are_gone: bool) -> None:
     def delete_and_read(served: ServedDatabase) -> None:
         pages = served.list_pages()
         remove_snapshot(site.repository, "s1", lambda _: None, now_ms=0)
@@ -362,9 +362,7 @@ async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytes
         await asyncio.to_thread(client.snapshot_records.open, "s1", "world")
 
 
-async def test_read_that_outlasts_its_call_is_continued_by_the_repetition(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_retry_joins_the_read_that_timed_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = HangingMount(monkeypatch)
     timeouts: list[object] = []
     build_timeout = reasons.snapshot_read_timeout

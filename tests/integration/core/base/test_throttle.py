@@ -16,6 +16,6 @@ Throttle(1).consume(3_600)
 """
 
 
-def test_signal_that_missed_the_wait_still_ends_it() -> None:
+def test_signal_just_before_a_wait_interrupts_the_throttle() -> None:
     # It needs a process of its own, because other tests change the handlers of signals.
     assert subprocess.run([sys.executable, "-c", _WAIT_AN_HOUR], cwd=ROOT, timeout=60, check=False).returncode == 7

@@ -74,10 +74,10 @@ def test_resident_bytes(tmp_path: Path) -> None:
     assert read_resident_bytes(tmp_path / "none") == 0
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the kernel does not say what a process holds")
+@pytest.mark.skipif(sys.platform != "linux", reason="reading resident memory requires Linux")
 def test_fragmented_free_memory_is_released() -> None:
     free = HeapTrimmer()
-    # Blocks too small to go back by themselves, every hundredth of which stays in use.
+    # These blocks are too small to be returned to the system automatically. Every hundredth block stays in use.
     blocks = [bytearray(4 * 1024) for _ in range(30_000)]
     full = read_resident_bytes()
     kept = blocks[::100]
@@ -107,7 +107,7 @@ async def test_memory_is_released_only_after_growth(monkeypatch: pytest.MonkeyPa
     async with asyncio.timeout(60):
         await over.wait()
     running.cancel()
-    # At 149, 200 (that leaves 190, which 200 does not exceed by much), and at 180, after it had been 120.
+    # Memory is released at 149 MiB, at the first 200, and at 180 (up from 120). Growth from 190 to 200 is too small.
     assert len(given_back) == 3
 
 
@@ -191,11 +191,12 @@ async def test_idle_connections_do_not_block_scrapes() -> None:
     with serve_metrics("127.0.0.1:0", collect, lambda: True) as port, contextlib.ExitStack() as idle:
         connections = [idle.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(120)]
         for connection in connections:
-            # A request that has begun is no better.
+            # An incomplete request must not block scrapes either.
             with contextlib.suppress(OSError):
                 connection.sendall(b"GET /readyz HTTP/1.1\r\n")
         shown = await asyncio.to_thread(scrape, f"127.0.0.1:{port}")
         assert shown["one"] == {"": 1}
+        # Of the 121 connections, including the scrape, only 98 may stay open.
         assert list(shown["admission_refused_total"].values()) == [121 - 98]
         # The oldest ones are closed, not only forgotten.
         connections[0].settimeout(5)
@@ -204,7 +205,7 @@ async def test_idle_connections_do_not_block_scrapes() -> None:
 
 
 def test_unreadable_memory_status_is_no_error(tmp_path: Path) -> None:
-    """If strangers take all file descriptors, this look must not end the node."""
+    """This check must not crash the node if unauthenticated callers use up all file descriptors."""
     assert read_resident_bytes(tmp_path) == 0
 
 

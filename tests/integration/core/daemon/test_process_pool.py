@@ -79,7 +79,10 @@ def test_stopped_process_times_out(task_bytes: int, monkeypatch: pytest.MonkeyPa
         return pid
 
     monkeypatch.setattr(os, "fork", fork_and_stop)
-    with closing(ProcessPool(iter, 1, "fork", timeout_s=1)) as pool, pytest.raises(PoolProcessFailed, match="for 1 s"):
+    with (
+        closing(ProcessPool(iter, 1, "fork", timeout_s=1)) as pool,
+        pytest.raises(PoolProcessFailed, match="within 1 s"),
+    ):
         list(pool.submit(bytes(task_bytes)))
 
 

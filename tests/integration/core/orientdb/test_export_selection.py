@@ -65,7 +65,7 @@ def list_rids(document: dict[str, Any]) -> list[str]:
     ("options", "schema", "records", "indexes"),
     [
         ("", ALL, ["#4:0", "#4:1", "#7:1", "#8:2", "#9:0"], BOTH),
-        # With what it extends, and what it links to, but not their records.
+        # Superclasses and linked classes are included, but without their records.
         ("-includeClass=dog", ["Animal", "City", "Dog"], ["#7:1"], ["Animal.name"]),
         ("-includeClass=City", ["City"], ["#8:2"], []),
         ("-excludeClass=Animal", ALL, ["#4:0", "#4:1", "#7:1", "#8:2", "#9:0"], BOTH),
@@ -82,7 +82,7 @@ async def test_filters_select_classes_and_records(
     assert list_rids(document) == records
     assert [one["name"] for one in document["indexes"]] == indexes
     assert (report.records, report.classes, report.indexes) == (len(records), len(schema), len(indexes))
-    # Ids stay, so every cluster id up to the last is there.
+    # Ids are preserved, so the file lists every record cluster id up to the highest.
     ids = [one["id"] for one in document["clusters"]]
     assert ids == list(range(len(ids)))
     named = {one["id"] for one in document["clusters"] if not one["name"].startswith("gap_")}
@@ -145,7 +145,7 @@ async def test_cluster_ids_are_remapped_for_old_engines(
     document, report = await export_and_parse(cluster, tmp_path, options)
     names = {one["name"]: one["id"] for one in document["clusters"]}
     assert (names["orole"], names["ouser"]) == (4, 5)
-    assert "4 is" in report.notes[0]
+    assert "renumbers 4 to" in report.notes[0]
     assert {one["algorithm"] for one in document["indexes"]} == {"SBTREE"}
     assert "OSecurityPolicy" not in list_class_names(document)
     [owner] = [one for one in document["schema"]["classes"] if one["name"] == "V"]
@@ -162,7 +162,7 @@ async def test_cluster_ids_are_remapped_for_old_engines(
     assert moved["by"] == {"x": first}
     assert moved["inside"]["deep"] == [second, 5, "#4:1"]
     assert moved["nested"] == [{"k": second, "n": 1}]
-    # No type says that they are links.
+    # These values are not typed as links, so they are not remapped.
     assert (moved["inside"]["text"], moved["declared"], moved["text"]) == ("#4:1", "#4:1", "#4:1 is no link")
 
 
@@ -188,7 +188,7 @@ async def test_security_option_adds_admin_to_database_without_users(cluster: InP
     assert list_rids(document) == [*list_rids(plain), "#10:0", "#11:0", "#12:0"]
     user = document["records"][-1]
     assert (user["name"], user["roles"], user["@fieldTypes"]) == ("admin", ["#11:0"], "roles=n")
-    # Hashed as OrientDB does: this is what PBKDF2 gives for the salt that stands there.
+    # The file contains only a hash of the password.
     assert CODEWORD not in json.dumps(document)
     again, _ = await export_and_parse(cluster, tmp_path, ExportOptions(security=True, admin_password=CODEWORD))
     assert again == document
@@ -206,7 +206,7 @@ async def test_security_option_includes_or_excludes_existing_users(tmp_path: Pat
     without, _ = await export_and_parse(cluster, tmp_path, "-includeSecurity=false", "shop")
     assert set(list_class_names(everything)) - set(list_class_names(without)) == {"ORole", "OUser", "OSecurityPolicy"}
     assert list_rids(without) == [one for one in list_rids(everything) if one.split(":")[0] not in {"#4", "#5", "#6"}]
-    # A new database has clusters of these names; the file's must not get other ones.
+    # A new database has record clusters with these names, so the export must not rename them.
     assert [one["name"] for one in without["clusters"]] == [one["name"] for one in everything["clusters"]]
     # An export of one class includes the users, because the database could not be opened without them.
     person, _ = await export_and_parse(cluster, tmp_path, "-includeClass=Person", "shop")
@@ -236,7 +236,7 @@ async def test_preserved_index_omits_missing_clusters(tmp_path: Path) -> None:
 EXAMPLE = ROOT / "tests" / "compat" / "interop" / "cases" / "default-with-quotes.json"
 
 
-# What the right text gives in OrientDB 3.2.49 is what the left one gives there when ALTER PROPERTY sets it.
+# In OrientDB 3.2.49, importing `readable` gives the same default as setting `text` with ALTER PROPERTY.
 @pytest.mark.parametrize(
     ("text", "readable"),
     [

@@ -1,4 +1,4 @@
-"""quiesce_core.orientdb.exporter and compare: what goes out is what came in, and in OrientDB's form."""
+"""An export reproduces the imported data in OrientDB's format, and a comparison finds any difference."""
 
 from __future__ import annotations
 
@@ -76,12 +76,13 @@ async def test_every_file_survives_the_round_trip(cluster: InProcessCluster, tmp
         assert list(document)[:6] == ["info", "clusters", "schema", "records", "brokenRids", "indexes"]
         assert [one["id"] for one in document["clusters"]] == list(range(len(document["clusters"])))
         assert gzip.decompress(out.read_bytes()).isascii()
+        # The export adds OrientDB's three internal records.
         assert len(document["records"]) == report.records + 3
 
         differences = compare_exports(path, out)
         assert differences.listed == [], path.name
         assert differences.equal_records == report.records
-        # And once more: now byte by byte, from another database.
+        # A second round trip must change nothing except the database name.
         await import_database(cluster.async_client, out, "second")
         again = tmp_path / "again.gz"
         await export_database(cluster.async_client.raw, "second", again, overwrite=True)
@@ -93,7 +94,7 @@ async def test_every_file_survives_the_round_trip(cluster: InProcessCluster, tmp
 
 
 async def test_template_survives_round_trip(cluster: InProcessCluster, tmp_path: Path) -> None:
-    """The file that OrientDB 3.2 is known to take whole is the model: but for `info`, ours equals it."""
+    """Except for `info`, the export equals a template that OrientDB 3.2 is known to import completely."""
     path = EXAMPLES / "orient-3.2-template.json"
     await import_database(cluster.async_client, path, "empty32")
     out = tmp_path / "out.json"
@@ -126,7 +127,7 @@ async def test_the_same_content_gives_the_same_bytes(
         limit_scan_messages(monkeypatch, size_bytes)
         await export_database(cluster.async_client.raw, "small", tmp_path / f"{name}.json", gzip=False)
         await export_database(cluster.async_client.raw, "small", tmp_path / f"{name}.gz")
-    # Whatever messages they came in, compressed or not.
+    # The size of the scan messages affects neither the plain nor the compressed file.
     for kind in ("json", "gz"):
         assert (tmp_path / f"a.{kind}").read_bytes() == (tmp_path / f"b.{kind}").read_bytes()
     assert gzip.decompress((tmp_path / "a.gz").read_bytes()) == (tmp_path / "a.json").read_bytes()
@@ -272,8 +273,8 @@ async def test_record_at_reserved_rid_is_omitted(tmp_path: Path) -> None:
     ours = Record(cluster=0, position=1, version=1, kind=DOCUMENT, body=b"{}")
     add_database(cluster, "x", [ours], [RecordCluster(id=0, name="internal")])
     report = await export_database(cluster.async_client.raw, "x", tmp_path / "x")
-    assert report.notes[0] == "record #0:1 is not in the file: OrientDB keeps its own there"
-    # Nothing is missed where no records were asked for.
+    assert report.notes[0] == "record #0:1 was not exported, because OrientDB reserves that id"
+    # An export without records does not report the omission.
     options = parse_export_options("-includeRecords=false")
     report = await export_database(cluster.async_client.raw, "x", tmp_path / "none", options=options)
     assert (report.records, [note for note in report.notes if "#0:1" in note]) == (0, [])

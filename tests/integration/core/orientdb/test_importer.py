@@ -1,4 +1,4 @@
-"""quiesce_core.orientdb.imports.importer: all of a file or nothing, on the cluster in one process."""
+"""An import loads either the entire file or nothing. These tests use the in-process cluster."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_dangling_links_are_kept_and_listed(cluster: InProcessCluster, tmp
         build_record_json(14, 2, code="c", inside={"@type": "d", "@version": 0, "far": "#0:1", "@fieldTypes": "far=x"}),
     )
     report = await import_database(cluster.async_client, path, "x")
-    # Texts that look like record ids, in a STRING and in a field without type, are no links.
+    # A string that looks like a record id is not a link in a STRING property or an untyped field.
     assert [str(one) for one in report.dangling_listed] == [
         "#14:0 next -> #15:78",
         "#14:1 more[0] -> #15:80",
@@ -213,7 +213,7 @@ async def test_failed_cleanup_is_reported(cluster: InProcessCluster, tmp_path: P
 
 async def test_lost_record_is_detected(cluster: InProcessCluster, tmp_path: Path) -> None:
     cluster.log.before_apply = lose_last_record_of_each_batch
-    with raises_error(reasons.import_incomplete, match="has 1 records after the import, not 2"):
+    with raises_error(reasons.import_incomplete, match="contains 1 records, but 2 were expected"):
         await import_database(
             cluster.async_client,
             write_export(tmp_path / "x.json", build_record_json(14, 0), build_record_json(14, 1, code="x")),
@@ -271,14 +271,14 @@ async def test_oversized_preserved_section_is_rejected(
 @pytest.mark.parametrize(
     ("sections", "says"),
     [
-        (('"clusters":[{"name":"a","id":40000}]',), "has the id 40000"),
+        (('"clusters":[{"name":"a","id":40000}]',), "id 40000 of cluster `a` is out of range"),
         (('"clusters":[{"name":"a","id":4},{"name":"a","id":5}]',), "same id or name"),
         (('"clusters":{}',), "Expected `array`"),
         (('"schema":{"classes":[{"name":"A","super-classes":["Z"]}]}',), "extends `Z`"),
         (('"schema":{"classes":[{"name":"A","super-class":"A"}]}',), "extends itself"),
-        (('"schema":[]',), "object expected"),
+        (('"schema":[]',), "expected a JSON object"),
         (('"indexes":[{"name":"x"}]',), "missing required field `type`"),
-        (('"brokenRids":["x"]',), "no record id"),
+        (('"brokenRids":["x"]',), "is not a record id"),
         (('"info":{"exporter-version":"x"}',), "exporter-version"),
     ],
 )
@@ -295,7 +295,7 @@ async def test_duplicate_rid_is_rejected(cluster: InProcessCluster, tmp_path: Pa
         [build_record_json(14, 0), build_record_json(14, 0)],
         [build_record_json(14, 0), build_record_json(14, 1), build_record_json(15, 0), build_record_json(14, 1)],
     ):
-        with raises_error(reasons.malformed_export, match=r"record #14:. is there twice"):
+        with raises_error(reasons.malformed_export, match=r"record #14:. appears twice"):
             await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
 
 
@@ -374,7 +374,7 @@ async def test_world_export_is_imported(cluster: InProcessCluster) -> None:
 
 
 async def test_imported_graph_has_no_wrong_edge(cluster: InProcessCluster, graph_export: Path) -> None:
-    """OrientDB's own importer moves most edges of such a graph; names at both ends, as the file has them, decide."""
+    """OrientDB's own importer misconnects most edges of this graph. Compare both endpoints with the file."""
     path = graph_export
     report = await import_database(cluster.async_client, path, "graph")
     assert (report.records, report.dangling) == (10_510, 0)
@@ -410,7 +410,7 @@ async def test_every_sample_file_is_imported_completely(cluster: InProcessCluste
 
 
 async def test_links_of_every_kind_are_preserved(cluster: InProcessCluster) -> None:
-    """The three records with which OrientDB's importer shows that it moves links of every kind."""
+    """With these three records, OrientDB's own importer misdirects links of every kind."""
     path = EXAMPLES / "link-swap-all-kinds.json"
     report = await import_database(cluster.async_client, path, "x")
     assert report.dangling == 0
@@ -530,7 +530,7 @@ async def target(tmp_path: Path) -> InProcessCluster:
 
 
 async def try_import_and_verify(cluster: InProcessCluster, path: Path, options: ImportOptions) -> bool:
-    """Import; say whether it came in. What is there must be as it was, where it did not, or seen, where it did."""
+    """Return whether the import succeeded. A failure must change nothing, and a success must match its report."""
     name = "there" if options.merge else "x"
     before = capture_state(cluster)
     try:
@@ -568,7 +568,7 @@ async def test_corrupt_file_raises_typed_error_or_imports_as_reported(tmp_path: 
                     came_in += await try_import_and_verify(cluster, path, WAYS[way])
         except Exception as error:
             raise AssertionError(f"seed {seed}: {data!r}") from error
-    # Both must have been seen, or nothing was shown.
+    # The test is only meaningful if some imports succeeded and some failed.
     assert 20 < came_in < DAMAGES - 20
 
 

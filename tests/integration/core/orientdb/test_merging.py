@@ -35,7 +35,7 @@ MERGE = ImportOptions(merge=True)
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> InProcessCluster:
-    """Return one that holds a database with the clusters 14 and 15, and two records."""
+    """Return a cluster whose database has the record clusters 14 and 15, and two records."""
     cluster = InProcessCluster()
     path = write_export(
         tmp_path / "first.json",
@@ -78,12 +78,12 @@ async def test_free_ids_are_kept(cluster: InProcessCluster, tmp_path: Path) -> N
     assert cluster.databases["x"].records[40, 7].body == b'{"@class":"A","code":"n","next":"#40:7"}'
     assert report.moved_clusters.get(40, 40) == 40
     assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B", "C"]
-    # The cluster of a class that is there, without records in the file, brings nothing.
+    # An empty record cluster of an existing class is not added.
     assert len(cluster.databases["x"].definition.clusters) == 4
 
 
 async def test_dangling_link_never_resolves_to_existing_record(cluster: InProcessCluster, tmp_path: Path) -> None:
-    # In the file both lead nowhere; in the database there are records of these ids.
+    # Both links dangle in the file, but the database contains records with these ids.
     path = write_export(
         tmp_path / "x.json",
         build_record_json(14, 9, code="n", next="#15:3"),
@@ -116,7 +116,7 @@ async def test_records_without_an_id_get_new_ones(cluster: InProcessCluster, tmp
         build_record_without_rid(text="no class"),
     )
     report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, delete_rid_mapping=False))
-    assert "4 records without an id in the file; the import chooses new ids" in report.notes
+    assert "the file contains 4 records without an id; the import assigns new ids" in report.notes
     assert (report.records, report.moved_clusters[15]) == (5, 16)
     stored = cluster.databases["x"]
     classes = {one.name: list(one.cluster_ids) for one in stored.definition.classes}
@@ -150,7 +150,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
         *(build_record_json(14, n, code=code) for n, code in enumerate(("two", "new", "new", "one"))),
     )
     before = capture_database(cluster, "x")
-    # An answer holds one record, and says of the other key that there is more.
+    # Limit each response to one record, so that the result for the other key is truncated.
     monkeypatch.setattr("quiesce_node.api.records.READ_RESPONSE_BYTES", 1)
     with raises_error(reasons.duplicate_key_in_export) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
@@ -169,7 +169,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
 
 
 async def test_link_keys_are_compared_after_remapping(cluster: InProcessCluster, tmp_path: Path) -> None:
-    """The same text means another record in the file; only what is equal after the merge is a duplicate."""
+    """An id refers to different records in the file and the database, so only remapped links can be duplicates."""
     index = INDEXES.replace('"A.code"', '"A.next"').replace('"field":"code"', '"field":"next"')
     linked = index.replace('"keyType":"STRING"', '"keyType":"LINK"')
     cluster = InProcessCluster()
@@ -195,9 +195,12 @@ async def test_link_keys_are_compared_after_remapping(cluster: InProcessCluster,
 @pytest.mark.parametrize(
     ("schema", "says"),
     [
-        ('{"name":"A","cluster-ids":[14],"properties":[{"name":"code","type":"LONG"}]}', "A.code is STRING there"),
-        ('{"name":"Z","cluster-ids":[14]}', "index A.code is of another type"),
-        ('{"name":"Gone","cluster-ids":[14]}', "class Gone is abstract there"),
+        (
+            '{"name":"A","cluster-ids":[14],"properties":[{"name":"code","type":"LONG"}]}',
+            "A.code is STRING in the database",
+        ),
+        ('{"name":"Z","cluster-ids":[14]}', "index A.code differs in its type"),
+        ('{"name":"Gone","cluster-ids":[14]}', "class Gone is abstract in the database"),
     ],
 )
 async def test_conflicting_definitions_are_rejected(
@@ -306,7 +309,7 @@ async def test_records_without_schema_create_a_missing_class(cluster: InProcessC
 @pytest.mark.parametrize(
     ("second", "sections", "error", "says"),
     [
-        (build_record_json(11, 1, code="one"), (), reasons.duplicate_key_in_export, "#14:0 of the database"),
+        (build_record_json(11, 1, code="one"), (), reasons.duplicate_key_in_export, "#14:0 in the database"),
         (
             build_record_json(11, 1, code="z", next=5),
             (),
@@ -317,13 +320,13 @@ async def test_records_without_schema_create_a_missing_class(cluster: InProcessC
             build_record_json(11, 1, **{"@class": "B"}),
             (),
             reasons.unfit_record_in_export,
-            "cluster 11 of the file has records of several",
+            "cluster 11 in the file does not belong to a single class",
         ),
         (
             build_record_json(12, 0, code="one"),
             ('"schema":{"classes":[{"name":"C","cluster-ids":[12]}]}',),
             reasons.unfit_record_in_export,
-            "its @class is `A`, but record cluster 12 of the file belongs to `C`",
+            "its @class is `A`, but record cluster 12 in the file belongs to `C`",
         ),
     ],
 )

@@ -29,7 +29,7 @@ RULES = ["fail", "skip", "overwrite"]
 
 @pytest.fixture
 def single_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each task gets a write of its own."""
+    """Apply each recovery task in a separate write."""
     monkeypatch.setattr(writer, "MAX_ATOMIC_TASKS", 0)
     monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
 
@@ -54,10 +54,15 @@ def interrupt(site: ArchivedSite, run: Callable[[], object], after_writes: int) 
 @pytest.mark.parametrize(
     ("wrong", "later", "skipped", "reason"),
     [
-        ("UPDATE Person SET age = 0", f"DELETE VERTEX {CY}", [CY], "has deleted it"),
-        ("CREATE VERTEX Person", "DELETE VERTEX #6:3", [RID(6, 3)], "has deleted it"),
+        ("UPDATE Person SET age = 0", f"DELETE VERTEX {CY}", [CY], "deleted it"),
+        ("CREATE VERTEX Person", "DELETE VERTEX #6:3", [RID(6, 3)], "deleted it"),
         (f"DELETE VERTEX {ADA}", f"DELETE VERTEX {BOB}", [ADA_KNOWS_BOB], "its end #6:1 is missing"),
-        ("DELETE VERTEX Person", "CREATE VERTEX Person SET name = 'Bob'", [BOB, ADA_KNOWS_BOB], "#6:3 has its key"),
+        (
+            "DELETE VERTEX Person",
+            "CREATE VERTEX Person SET name = 'Bob'",
+            [BOB, ADA_KNOWS_BOB],
+            "#6:3 has the same key",
+        ),
         (f"DELETE VERTEX {ADA}", "CREATE PROPERTY Person.in_Knows LINKBAG (MAX 0)", [ADA_KNOWS_BOB], "#6:1 cannot"),
         (f"DELETE VERTEX {ADA}", "DROP CLASS Knows UNSAFE", [ADA_KNOWS_BOB], "recover --before .* --class Knows"),
     ],
@@ -79,7 +84,7 @@ def test_a_conflict_fails_the_undo_or_is_listed(
     assert site.read_all().keys() >= live.keys()
 
 
-def test_a_taken_key_leaves_only_its_field_and_the_keys_that_wait_for_it(site: ArchivedSite) -> None:
+def test_unique_key_conflict_skips_only_its_field_and_dependent_keys(site: ArchivedSite) -> None:
     names = {ADA: "Bob", BOB: "new", CY: "other"}
     wrong = site.run(
         lambda: site.write([update(rid, {**site.read(rid), "name": name, "age": 0}) for rid, name in names.items()])
@@ -99,14 +104,14 @@ def test_a_conflict_between_steps_follows_the_same_rule(site: ArchivedSite, rule
     wrong = site.run("DELETE VERTEX Person")
     site.after_write = write_once
     if rule == "fail":
-        with pytest.raises(FailedAfterChange, match=r"has changed 1 record.*#6:1: #6:3 has its key") as error:
+        with pytest.raises(FailedAfterChange, match=r"changed 1 record.*#6:1: #6:3 has the same key") as error:
             site.undo(wrong)
         assert "Nothing was changed" not in str(error.value)
     report = site.undo(wrong, "skip" if rule == "fail" else rule).part
     assert (list_skipped(report), site.read(ADA)["age"], site.read(CY)["age"]) == ([BOB, ADA_KNOWS_BOB], 31, 30)
 
 
-def test_a_contended_write_becomes_steps_only_on_request(site: ArchivedSite) -> None:
+def test_contended_undo_is_split_into_steps_only_on_request(site: ArchivedSite) -> None:
     def lose_each_large_write(_database: str, operations: Any) -> None:
         if len(operations) > 1:
             site.write([update(BOB, {**site.read(BOB), "visits": site.time_ms})])
@@ -166,9 +171,9 @@ def test_a_rerun_finishes_after_an_undo_or_without_the_change_log(site: Archived
 
 
 @pytest.mark.usefixtures("single_steps")
-def test_a_rerun_overwrites_exactly_the_rest(site: ArchivedSite) -> None:
+def test_rerun_overwrites_only_the_remaining_records(site: ArchivedSite) -> None:
     recover = partial(site.recover, site.back_up(), "Person", on_conflict="overwrite")
-    # The records of the first, finished recovery must not pass for those of the second.
+    # The second recovery must not mistake the first recovery's writes for its own.
     for _ in range(2):
         site.sql("UPDATE Person SET age = 0")
         interrupt(site, recover, after_writes=1)
@@ -209,7 +214,7 @@ def test_a_script_is_undone_from_the_newest_statement(site: ArchivedSite, monkey
         ("script", f"DELETE VERTEX {ADA}"),
     ):
         site.sql(statement)
-    with raises_error(reasons.undo_conflict, match="has changed `age`"):
+    with raises_error(reasons.undo_conflict, match="changed `age`"):
         undo_script()
     undo_script("skip")
     assert (read_ages(site), site.write_count) == ([2, 40, 30], 1)
@@ -226,7 +231,9 @@ def test_a_script_is_undone_from_the_newest_statement(site: ArchivedSite, monkey
         undo_script()
 
 
-def test_a_reloaded_graph_gets_its_keys_back_in_steps(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_of_a_graph_reload_restores_unique_keys_in_steps(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     expected = read_documents(site)
     ids = [
         site.run("DELETE VERTEX Person"),
@@ -238,12 +245,12 @@ def test_a_reloaded_graph_gets_its_keys_back_in_steps(site: ArchivedSite, monkey
     assert read_documents(site) == expected
 
 
-def test_a_change_of_the_schema_in_a_script_is_refused_or_listed(site: ArchivedSite) -> None:
+def test_schema_change_in_a_script_is_refused_or_listed_as_skipped(site: ArchivedSite) -> None:
     ids = [site.run("UPDATE Person SET age = 0"), site.run("CREATE CLASS Note"), site.run("INSERT INTO Note SET n = 1")]
     with raises_error(reasons.schema_change_not_undone, match=f"{format_statement_id(ids[1])}.*--on-conflict skip"):
         site.undo(ids)
     result = Job(recovery=Recovery(report=site.undo(ids, "skip"), request=site.last_request))
-    assert f"Skipped changes of the schema: {format_statement_id(ids[1])}" in describe_result(result)
+    assert f"Skipped schema changes: {format_statement_id(ids[1])}" in describe_result(result)
     assert (result.recovery.report.part.reverted, result.recovery.report.part.deleted) == (3, 1)
 
 
@@ -256,7 +263,7 @@ def test_the_plan_shows_where_values_differ(site: ArchivedSite) -> None:
     assert format_planned_record(site.changes[0]).endswith(f"age: 1 (type l) -> 1, text: {new} -> {old}")
 
 
-def test_an_edge_class_that_came_and_went_leaves_no_broken_bags(site: ArchivedSite) -> None:
+def test_undo_leaves_no_dangling_links_to_a_dropped_edge_class(site: ArchivedSite) -> None:
     first = site.run("UPDATE Person SET age = 0")
     site.sql("CREATE CLASS Likes EXTENDS E", f"CREATE EDGE Likes FROM {ADA} TO {BOB}")
     second = site.run("DELETE EDGE Likes")
@@ -297,7 +304,7 @@ def test_a_record_with_too_many_keys_is_a_conflict(site: ArchivedSite, monkeypat
         site.undo(wrong)
 
 
-def test_a_changed_edge_that_goes_with_its_vertex_is_not_listed(site: ArchivedSite) -> None:
+def test_edge_deleted_with_its_vertex_is_not_listed_as_skipped(site: ArchivedSite) -> None:
     creation = site.run("CREATE VERTEX Person")
     edge = site.sql(f"CREATE EDGE Knows FROM {ADA} TO #6:3")
     report = site.undo([creation, site.run(f"UPDATE {edge} SET n = 1")], "overwrite").part
@@ -327,14 +334,14 @@ def test_an_edge_that_an_earlier_undo_has_moved_back_is_no_conflict(site: Archiv
     assert not site.undo(deletion).records
 
 
-def test_a_selected_undo_gives_back_what_it_has_overwritten(site: ArchivedSite) -> None:
+def test_undoing_an_undo_restores_the_value_it_overwrote(site: ArchivedSite) -> None:
     wrong = site.run(f"UPDATE {ADA} SET age = 0")
     site.sql(f"UPDATE {ADA} SET age = 31")
     report = site.undo([wrong, site.undo(wrong, "overwrite").statement_id], "skip").part
     assert (list_skipped(report), site.read(ADA)["age"]) == ([ADA], 31)
 
 
-def test_a_recovered_record_that_must_stay_keeps_its_values(site: ArchivedSite) -> None:
+def test_recovered_record_skipped_by_undo_keeps_its_values(site: ArchivedSite) -> None:
     point = site.back_up()
     first = site.run(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
     site.sql(f"UPDATE {CY} SET age = 0", f"DELETE VERTEX {CY}")

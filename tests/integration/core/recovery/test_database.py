@@ -111,7 +111,7 @@ class RecoveredHistories(histories.OriginalAndRestored):
         manifest = back_up(replica, self.repository, f"s{self.snapshots}")
         # During the recovery, the cluster fills the unfinished indexes of the original.
         original = describe_database(replica, "people")
-        # The random commands have not passed a service, which would refuse some of their preserved sections.
+        # The random commands bypassed API validation, which would reject some of their preserved sections.
         with mock.patch("quiesce_node.api.databases.validate_alter_request"):
             recover_whole(cluster, RecoveryPoint(self.repository, manifest), target_database="copy")
         copy = describe_database(replica, "copy")
@@ -128,7 +128,7 @@ TestRecoveredHistories = RecoveredHistories.TestCase
 TestRecoveredHistories.settings = histories.HISTORY_SETTINGS
 
 
-def test_record_with_more_keys_than_a_write_adds_is_recovered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_exceeding_the_index_key_budget_is_recovered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.replica.apply_ok(alter(entries.new_index("Person", "city", kind="NOTUNIQUE")))
     site.manifest = back_up(site.replica, site.repository, "s2")
     # Enough for one key.
@@ -164,8 +164,8 @@ def test_replace_keeps_the_old_database_and_its_latest_ids(site: Site) -> None:
     assert site.take_ids() == (taken[0][0] + 1, taken[0][1] + 1)
 
 
-def test_no_version_from_before_replace_matches(site: Site) -> None:
-    """Also a record that has not changed since the snapshot, and also after a second replace."""
+def test_replace_invalidates_all_earlier_record_versions(site: Site) -> None:
+    """This also holds for a record that is unchanged since the snapshot, and after a second replacement."""
     old_versions = [1, 2, 3]
     for _ in range(2):
         site.run(replace=True)
@@ -176,7 +176,7 @@ def test_no_version_from_before_replace_matches(site: Site) -> None:
 
 
 @pytest.mark.parametrize("cause", ["another cluster", "forgotten"])
-def test_ids_jump_further_each_time_that_they_are_unknown(site: Site, cause: str) -> None:
+def test_each_recovery_skips_ids_if_the_used_ids_are_unknown(site: Site, cause: str) -> None:
     site.lineage = Lineage("staging" if cause == "another cluster" else "c1", "c1")
     position, cluster = site.take_ids()
     for _ in range(2):
@@ -191,7 +191,7 @@ def test_ids_jump_further_each_time_that_they_are_unknown(site: Site, cause: str
         position = new_position
 
 
-def test_replaced_source_does_not_hide_a_forgotten_successor(site: Site) -> None:
+def test_ids_of_a_dropped_and_forgotten_replacement_are_not_reused(site: Site) -> None:
     site.run(replace=True)
     position, _ = site.take_ids()
     site.drop_database("people")
@@ -219,7 +219,7 @@ def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
     assert dump_store(site.replica.state.store) == before
 
 
-def test_name_that_is_taken_meanwhile_stays(site: Site) -> None:
+def test_concurrently_created_target_database_is_not_overwritten(site: Site) -> None:
     site.log.before_apply = lambda proposed: (
         proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
     )
@@ -275,7 +275,7 @@ def test_batch_above_the_budget_is_split(site: Site, monkeypatch: pytest.MonkeyP
 
 
 def test_settled_attempt_cannot_publish(site: Site) -> None:
-    """The attempt stands still after its last check, while another coordinator takes over."""
+    """The attempt is paused after its last check, while another coordinator takes over."""
 
     def take_over(proposed: Command) -> None:
         if proposed.HasField("publish_recovered"):

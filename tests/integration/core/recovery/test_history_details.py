@@ -52,13 +52,13 @@ def test_each_kind_of_statement_is_described(site: ArchivedSite) -> None:
     assert statements[0].fields == ["P.age"]
 
 
-def test_other_spelling_of_a_value_is_no_changed_field(site: ArchivedSite) -> None:
+def test_reencoded_value_is_not_listed_as_changed(site: ArchivedSite) -> None:
     site.write([update(6, 0, rb'{"@class": "P", "size": 1.0E3, "name": "\u00e4", "tags": [1, 2]}')])
     site.sql("UPDATE #6:0 SET age = 1")
     assert describe_newest(site) == "updated 1 P (age)"
 
 
-def test_order_counts_only_in_lists(site: ArchivedSite) -> None:
+def test_reordering_changes_lists_but_not_sets(site: ArchivedSite) -> None:
     for items, number in (([3, 1, 2], 5), ([1, 2, 3], 5.0)):
         fields = {
             "tags": items,
@@ -72,7 +72,7 @@ def test_order_counts_only_in_lists(site: ArchivedSite) -> None:
     assert describe_newest(site) == "updated 1 P (ranking)"
 
 
-def test_descriptions_are_bounded_and_say_so(site: ArchivedSite) -> None:
+def test_long_descriptions_are_truncated_with_an_ellipsis(site: ArchivedSite) -> None:
     site.write([update(6, 0, body("P", **{f"{number}{'x' * 500}": 1 for number in range(50)}))])
     assert describe_newest(site).endswith(", …)")
     assert len(describe_newest(site)) < 700
@@ -93,7 +93,7 @@ def test_older_archive_is_described_without_details(site: ArchivedSite, monkeypa
 
 
 def test_summary_in_a_job_has_no_field_names(site: ArchivedSite) -> None:
-    """Users without the right `read` can see jobs."""
+    """Users without the `read` right can see jobs."""
     site.sql("UPDATE P SET diagnosis = 1")
     change = read_changes(site.replica.state.store)[-1]
     (statement := ArchivedStatement.from_last_change(change, generation=0)).add_earlier_change(change, generation=0)

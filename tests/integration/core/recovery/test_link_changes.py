@@ -34,7 +34,7 @@ def add_edges(site: ArchivedSite, count: int = 1) -> int:
 
 
 def change_graph(site: ArchivedSite) -> None:
-    """Mix link changes with a whole version of Bob. Cy gets only link changes."""
+    """Mix link changes with a full update of Bob. Cy gets only link changes."""
     add_edges(site, 2_000)
     site.write([delete(ADA_KNOWS_BOB), delete(RID(7, 500)), create_edge(BOB, BOB, class_name="Knows")])
     site.write([update(BOB, {"@class": "Person", "name": "Robert"})])
@@ -64,7 +64,9 @@ def test_recovery_point_equals_the_store(
     assert database.list_pages() == site.back_up().open_database(NAME).list_pages()
 
 
-def test_link_change_of_another_body_is_refused(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_link_change_for_a_different_record_body_is_refused(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     snapshot = site.back_up().snapshot
     site.flush()
     add_edges(site)

@@ -56,7 +56,7 @@ def read_documents(site: Site) -> dict[RID, Any]:
     return {rid: record.document() for rid, record in site.read_all().items()}
 
 
-def test_a_vertex_comes_back_with_its_edges_and_newer_edges_stay(site: Site) -> None:
+def test_vertex_is_recovered_with_its_edges_and_newer_edges_are_kept(site: Site) -> None:
     point = site.back_up()
     old = site.read(ADA)
     site.sql(f"UPDATE {ADA} SET age = 31")
@@ -83,7 +83,7 @@ def test_an_overwritten_vertex_keeps_its_newer_edges(site: Site) -> None:
     assert (site.read(ADA)["age"], site.read(ADA)["out_Knows"]) == (30, [ADA_KNOWS_BOB, newer])
 
 
-def test_an_end_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
+def test_relinked_vertex_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
     site.write([update(BOB, b'{"@class":"Person","name":"Bob","a b":0.1000000000000000000001}')])
     point = site.back_up()
     site.write([delete(ADA_KNOWS_BOB, unsafe=True)])
@@ -146,7 +146,7 @@ def test_a_link_that_only_looks_like_a_bag_is_an_ordinary_field(site: Site) -> N
     assert read_documents(site) == old
 
 
-def test_dropped_classes_come_back_with_their_schema_and_ids(site: Site) -> None:
+def test_dropped_classes_are_recovered_with_their_schema_and_ids(site: Site) -> None:
     site.sql(
         "CREATE CLASS Base ABSTRACT",
         "CREATE PROPERTY Base.code INTEGER (MANDATORY TRUE)",
@@ -155,7 +155,7 @@ def test_dropped_classes_come_back_with_their_schema_and_ids(site: Site) -> None
         "CREATE CLASS Refund EXTENDS `Order`",
         "INSERT INTO `Order` SET code = 1",
     )
-    # Only an import brings such an index.
+    # Only an import can create a FULLTEXT index.
     text_index = db.IndexDefinition(name="Order.text", type="FULLTEXT", class_name="Order")
     site.alter_schema([db.SchemaChange(publish_cluster="order"), db.SchemaChange(create_index=text_index)])
     point = site.back_up()
@@ -180,7 +180,7 @@ def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> Non
     assert (site.read(BOB)["out_Knows"], site.find_problems()) == ([newer_edge], set())
 
 
-def test_a_part_above_the_budget_comes_back_in_steps(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_selection_above_the_write_budget_is_recovered_in_steps(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.write([create({"name": f"n{number}", "text": "x" * 20_000}, class_name="Person") for number in range(20)])
     point = site.back_up()
     old = read_documents(site)
@@ -203,7 +203,7 @@ def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(
 
 
 @pytest.mark.parametrize("accident", ["DROP", "TRUNCATE"])
-def test_a_vertex_gets_the_newer_edges_that_its_class_has_left(site: Site, accident: str) -> None:
+def test_recovered_vertex_is_relinked_to_newer_dangling_edges(site: Site, accident: str) -> None:
     point = site.back_up()
     site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
     newest = read_documents(site)
@@ -227,7 +227,7 @@ def test_a_repeated_recovery_of_a_dropped_class_adds_the_newer_edges(
     assert read_documents(site) == newest
 
 
-def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
+def test_lightweight_edges_are_recovered_at_both_ends(site: Site) -> None:
     for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
         document = site.read(rid).document()
         site.write([update(rid, {**document, bag: LinkBag([*document.get(bag, ()), target, target])}, unsafe=True)])
@@ -241,12 +241,12 @@ def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
 @pytest.mark.parametrize(
     ("accident", "problem"),
     [
-        ("CREATE VERTEX Person SET name = 'Ada'", "#6:3 has its key in the unique index `Person.name`"),
+        ("CREATE VERTEX Person SET name = 'Ada'", "#6:3 has the same key in the unique index `Person.name`"),
         ("CREATE PROPERTY Person.mail STRING (MANDATORY TRUE)", "property `mail` of class `Person`"),
         ("ALTER PROPERTY Person.name MAX 2", "property `name` of class `Person`"),
     ],
 )
-def test_todays_schema_is_checked_first_and_errors_have_no_values(site: Site, accident: str, problem: str) -> None:
+def test_current_schema_is_checked_first_and_errors_leak_no_values(site: Site, accident: str, problem: str) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}", accident)
     for dry_run in (True, False):
@@ -263,7 +263,9 @@ def test_two_records_cannot_get_the_same_new_key(site: Site) -> None:
         "CREATE INDEX ages ON Person (age) UNIQUE",
     )
     report = site.recover(point, "Person", on_conflict="overwrite")
-    assert [record.detail for record in report.skipped_records] == ["#6:2 has its key in the unique index `ages`"] * 2
+    assert [record.detail for record in report.skipped_records] == [
+        "#6:2 has the same key in the unique index `ages`"
+    ] * 2
     assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [0, 1, 30]
 
 
@@ -276,16 +278,16 @@ def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
         site.recover(point, "Person", dry_run=True)
 
 
-@pytest.mark.parametrize(("circle", "fits"), [(4, True), (5, False)])
+@pytest.mark.parametrize(("cycle", "fits"), [(4, True), (5, False)])
 def test_records_that_exchange_keys_share_a_write(
-    site: Site, monkeypatch: pytest.MonkeyPatch, circle: int, fits: bool
+    site: Site, monkeypatch: pytest.MonkeyPatch, cycle: int, fits: bool
 ) -> None:
     ids = [written.rid for written in site.write([create({"name": f"n{n}"}, class_name="Person") for n in range(20)])]
     point = site.back_up()
     old = read_documents(site)
-    # Every fourth record is in a circle. The others form a chain, in which a record needs the key of a later one.
-    ring = ids[::4][:circle]
-    line = [rid for rid in ids if rid not in ids[::4][:circle]]
+    # Every fourth record is in a cycle. The others form a chain, in which a record needs the key of a later one.
+    ring = ids[::4][:cycle]
+    line = [rid for rid in ids if rid not in ids[::4][:cycle]]
     names = dict(zip(ring, [old[rid]["name"] for rid in (*ring[1:], ring[0])], strict=True))
     names |= zip(line, ["new", *(old[rid]["name"] for rid in line[:-1])], strict=True)
     site.write([update(rid, {**old[rid], "name": name}) for rid, name in names.items()])
@@ -299,9 +301,7 @@ def test_records_that_exchange_keys_share_a_write(
         assert "one of 5 records that exchange unique keys" in report.skipped_records[0].detail
 
 
-def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_vertex_with_mandatory_edges_requires_an_atomic_recovery(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     point = site.back_up()
     site.sql("DELETE VERTEX Person", "CREATE PROPERTY Person.out_Knows LINKBAG (MIN 1)")
     assert site.recover(point, "Person", dry_run=True).atomic
@@ -311,7 +311,7 @@ def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
     assert not site.write_count
 
 
-def test_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_disk_space_fails_before_any_change(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.write([create({"name": "Dan", "text": "x" * 100_000}, class_name="Person")])
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
@@ -321,13 +321,13 @@ def test_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.Monke
     assert site.schema.find_class("Person") is None
 
 
-def test_components_come_after_all_that_they_lead_to() -> None:
+def test_strong_components_are_in_reverse_topological_order() -> None:
     a, b, c, d, e = (RID(1, n) for n in range(5))
     components = find_strong_components({a: [b], b: [c, d], c: [b], e: [a, d]})
     assert list(map(sorted, components)) == [[d], [b, c], [a], [e]]
 
 
-def test_a_write_is_planned_again_after_another_client_was_faster(site: Site) -> None:
+def test_write_is_replanned_after_a_concurrent_modification(site: Site) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
     accidents = [f"CREATE EDGE Knows FROM {BOB} TO {BOB}", f"DELETE VERTEX {CY}"]
@@ -338,7 +338,7 @@ def test_a_write_is_planned_again_after_another_client_was_faster(site: Site) ->
     assert (len(site.read(BOB)["in_Knows"]), site.find_problems()) == (2, set())
 
 
-def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
+def test_edge_is_omitted_if_its_vertex_is_deleted_concurrently(site: Site) -> None:
     point = site.back_up()
     site.write([delete(ADA_KNOWS_BOB, unsafe=True)])
     accidents = [delete(BOB, unsafe=True)]
@@ -347,7 +347,9 @@ def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
 
 
 @pytest.mark.parametrize("accident", [f"UPDATE {CY} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
-def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.MonkeyPatch, accident: str) -> None:
+def test_recovery_fails_on_persistent_contention_or_a_new_conflict(
+    site: Site, monkeypatch: pytest.MonkeyPatch, accident: str
+) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
     site.sql(f"UPDATE {CY} SET age = 0")
@@ -358,13 +360,13 @@ def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.Monke
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
 
 
-def test_a_failure_after_the_first_write_says_so(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_after_the_first_write_reports_partial_changes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     point = site.back_up()
     site.sql("DELETE VERTEX Person")
     limit_writes(monkeypatch, 3)
     monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
     site.after_write = lambda: site.sql("CREATE VERTEX Person SET name = 'Cy'")
-    with pytest.raises(FailedAfterChange, match="The recovery has changed 1 record"):
+    with pytest.raises(FailedAfterChange, match="The recovery changed 1 record"):
         site.recover(point, "Person")
 
 
@@ -378,7 +380,7 @@ def test_records_that_are_too_large_for_one_write_are_divided(site: Site) -> Non
     assert report == PartReport(selected=3, put_back=1, overwritten=2, atomic=False)
 
 
-def test_records_by_id_cost_only_their_pages(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_by_id_reads_only_the_pages_of_those_records(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.sql("CREATE CLASS Note")
     ids = []
     for page in range(5):
@@ -388,12 +390,12 @@ def test_records_by_id_cost_only_their_pages(site: Site, monkeypatch: pytest.Mon
     read_pages = list[int]()
     read_segments = point.read_segments
 
-    def note_pages(rows: Iterable[SegmentRow]) -> Any:
+    def record_read_pages(rows: Iterable[SegmentRow]) -> Any:
         rows = list(rows)
         read_pages.extend(row.page for row in rows if row.cluster != DATABASE_PAGE)
         return read_segments(rows)
 
-    monkeypatch.setattr(point, "read_segments", note_pages)
+    monkeypatch.setattr(point, "read_segments", record_read_pages)
     site.write([delete(ids[0]), delete(ids[70])])
     site.answers.clear()
     site.recover(point, ids[0], ids[70])
@@ -425,7 +427,7 @@ def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
             site.recover(point, *parts, where=where)
 
 
-def test_a_part_comes_only_from_the_same_database(site: Site) -> None:
+def test_partial_recovery_requires_a_snapshot_of_the_same_database(site: Site) -> None:
     point = site.back_up()
     site.sql("DROP CLASS Knows UNSAFE", "CREATE CLUSTER again ID 7", "CREATE CLASS Other CLUSTER 7")
     with raises_error(reasons.part_of_other_database, match="record cluster 7 belonged to class `Knows`"):
@@ -438,7 +440,7 @@ def test_a_part_comes_only_from_the_same_database(site: Site) -> None:
         site.recover(point, ADA)
 
 
-def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_path: Path) -> None:
+def test_partial_recovery_accepts_ancestor_snapshots_only_up_to_the_restore(site: Site, tmp_path: Path) -> None:
     earlier = site.back_up()
     site.sql(f"UPDATE {ADA} SET age = 31")
     seen_version = site.read(ADA).version
@@ -447,11 +449,11 @@ def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_pa
     site.sql("CREATE VERTEX Person SET name = 'Dan'")
     abandoned = site.back_up()
     site.replace_cluster(restore_replica(tmp_path / "restored", site.repository, restored.manifest.snapshot_id))
-    # A cluster that was set back with its disks keeps its id.
-    with raises_error(reasons.part_of_other_database, match="it was set back"):
+    # A cluster that was rolled back by restoring its disks keeps its id.
+    with raises_error(reasons.part_of_other_database, match="it was rolled back"):
         site.recover(abandoned, ADA_KNOWS_BOB)
     site.cluster.lineage = Lineage("c2", "c2")
-    with raises_error(reasons.part_of_other_database, match="of another cluster"):
+    with raises_error(reasons.part_of_other_database, match="belongs to another cluster"):
         site.recover(earlier, ADA)
     site.cluster.lineage = Lineage("c1", "c1").derive_successor("c2", restored.manifest.log_position.index)
     site.sql("CREATE VERTEX Person SET name = 'Eve'")

@@ -1,4 +1,4 @@
-"""The promises of the recovery of a part, for random histories of a graph and random selections."""
+"""The guarantees of partial recovery, for random graph histories and random selections."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Case(NamedTuple):
     where: bool
     with_links: int
     on_conflict: str
-    # The operations of one write. 0: as in production.
+    # The maximum number of operations per write, or 0 for the production limit.
     write_limit: int
 
 
@@ -96,7 +96,7 @@ def apply_event(site: Site, action: str, first: int, second: int) -> None:
     edge = choose(first, "Knows", "E")
 
     def change(*changes: tuple[RID, str, Any]) -> None:
-        """Write several records at once. A function gets the old value."""
+        """Update several records in one write. A callable value maps the old links to the new links."""
         documents = {rid: records[rid].document() for rid, _, _ in changes}
         for rid, name, value in changes:
             documents[rid][name] = LinkBag(value(documents[rid].get(name, []))) if callable(value) else value
@@ -118,13 +118,13 @@ def apply_event(site: Site, action: str, first: int, second: int) -> None:
 
 
 def find_half_lightweight_edges(records: Records) -> set[tuple[RID, RID]]:
-    """CHECK DATABASE does not look for these."""
+    """Return the lightweight edges that only one of their vertices lists. CHECK DATABASE does not detect them."""
     vertices = select(records, "Person", "Pilot")
     links = {rid: count_links(records[rid]) for rid in vertices}
     return {(a, b) for a in vertices for b in vertices if links[a]["out_", b] != links[b]["in_", a]}
 
 
-def check_promises(case: Case, selected: set[RID], old: Records, before: Records, after: Records) -> None:
+def check_guarantees(case: Case, selected: set[RID], old: Records, before: Records, after: Records) -> None:
     assert after.keys() >= before.keys(), "a record was deleted"
     assert after.keys() <= before.keys() | old.keys()
     edges = set(select(old, "Knows", "E"))
@@ -202,9 +202,9 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
             name for name in {*live, *after[rid]} if live.get(name) != after[rid].get(name)
         }
     assert planned.selected == len(selected)
-    # The model of `tests/robustness/undos` knows what a taken key leaves out.
+    # Records skipped for a unique key conflict are covered by the model in `tests/robustness/undos`.
     if not any("unique" in record.detail for record in planned.skipped_records):
-        check_promises(case, selected, old, before, after)
+        check_guarantees(case, selected, old, before, after)
     assert site.find_broken_edges() <= broken_edges
     assert find_half_lightweight_edges(after) <= half_edges | {
         (a, b) for a in after for b in after if {a, b} - before.keys() and "Pilot" not in str(definition.classes)
@@ -225,7 +225,7 @@ def check_no_new_broken_edge(site: Site, broken_ids: set[str]) -> None:
     suppress_health_check=list(HealthCheck),
 )
 @given(CASES)
-def test_the_promises_hold_for_any_history_and_selection(case: Case) -> None:
+def test_recovery_guarantees_hold_for_any_history_and_selection(case: Case) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
         contextlib.closing(Site(Path(directory))) as site,

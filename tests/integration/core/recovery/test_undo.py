@@ -44,7 +44,7 @@ def test_later_writes_to_other_fields_stay_and_are_listed(site: ArchivedSite, mo
 
 def test_a_later_write_is_a_conflict_even_with_the_same_value_unless_it_is_undone(site: ArchivedSite) -> None:
     first, second, third = (site.run(f"UPDATE {ADA} SET age = {age}") for age in (1, 2, 1))
-    with raises_error(reasons.undo_conflict, match=f"statement {format_statement_id(third)} has changed `age`"):
+    with raises_error(reasons.undo_conflict, match=f"statement {format_statement_id(third)} changed `age`"):
         site.undo(first)
     redo = site.undo(site.undo(third).statement_id).statement_id
     with raises_error(reasons.undo_conflict):
@@ -54,7 +54,7 @@ def test_a_later_write_is_a_conflict_even_with_the_same_value_unless_it_is_undon
         assert site.read(ADA)["age"] == age
 
 
-def test_writes_that_the_archive_lacks_are_conflicts_too(site: ArchivedSite) -> None:
+def test_unarchived_writes_are_conflicts_too(site: ArchivedSite) -> None:
     wrong = site.run(
         lambda: site.write([create({"name": "Dan"}, class_name="Person"), update(CY, {"@class": "Person"})])
     )
@@ -65,7 +65,7 @@ def test_writes_that_the_archive_lacks_are_conflicts_too(site: ArchivedSite) -> 
     assert site.read(CY).document() == {"@class": "Person", "name": "Cy", "age": 5}
 
 
-def test_writes_between_those_of_the_statement_stay(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_keeps_writes_interleaved_with_the_statement(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     def write_once() -> None:
         site.between_writes = lambda: None
         site.sql(f"UPDATE {BOB} SET age = 40", f"CREATE EDGE Knows FROM {CY} TO {BOB}")
@@ -80,7 +80,7 @@ def test_writes_between_those_of_the_statement_stay(site: ArchivedSite, monkeypa
     assert not site.find_problems()
 
 
-def test_types_blobs_and_foreign_spellings_come_back(site: ArchivedSite) -> None:
+def test_undo_restores_types_blobs_and_reencoded_values(site: ArchivedSite) -> None:
     site.sql("CREATE CLUSTER files ID 40")
     body = b'{"@class":"Person","born":"2014-05-13 16:53:20","rate":1.50,"prices":[1.50,2],'
     body += b'"@fieldTypes":"born=t,prices==[*c]"}'
@@ -116,7 +116,7 @@ def test_a_statement_that_has_broken_the_graph_is_undone(site: ArchivedSite, acc
     assert not site.undo(wrong).statement_id
 
 
-def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
+def test_undo_of_a_vertex_replacement_restores_edges_and_unique_key(
     site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = read_documents(site)
@@ -128,7 +128,7 @@ def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
         update(CY, {**before[CY], "age": 0}),
     ]
     wrong = site.run(lambda: site.write(operations))
-    with monkeypatch.context() as patch, raises_error(reasons.undo_conflict, match="until its edges are gone"):
+    with monkeypatch.context() as patch, raises_error(reasons.undo_conflict, match="until its edges are removed"):
         limit_writes(patch, 4)
         site.undo(wrong)
     site.undo(wrong)
@@ -210,7 +210,7 @@ def test_a_repeated_undo_does_not_bring_back_what_was_deleted_again(site: Archiv
     assert site.read_all().keys() == expected.keys()
 
 
-def test_a_later_drop_stays(site: ArchivedSite) -> None:
+def test_undo_does_not_revert_a_later_drop(site: ArchivedSite) -> None:
     wrong = site.run("DELETE EDGE Knows")
     site.sql("DROP CLASS Knows UNSAFE")
     assert (site.undo(wrong, "skip").part.skipped, site.write_count) == (1, 0)
@@ -219,7 +219,7 @@ def test_a_later_drop_stays(site: ArchivedSite) -> None:
         site.undo(wrong)
 
 
-def test_a_schema_change_gets_the_command_that_recovers_it(site: ArchivedSite) -> None:
+def test_undo_of_a_schema_change_suggests_a_recovery_command(site: ArchivedSite) -> None:
     drop = entries.command(drop_database=DropDatabaseRequest(name=NAME))
     remedies = {
         site.run("DROP INDEX Person.name"): "recover --before {} --database people --as people_before`",
@@ -243,7 +243,7 @@ def test_another_user_cannot_join_a_statement_by_its_id(site: ArchivedSite) -> N
     assert read_ages(site) == [30, 0, 30]
 
 
-def test_unknown_later_changes_refuse_the_undo(site: ArchivedSite) -> None:
+def test_undo_is_refused_after_an_archive_gap(site: ArchivedSite) -> None:
     wrong = site.run("UPDATE Person SET age = 0")
     site.flush()
     site.sql(f"UPDATE {ADA} SET age = 1", f"UPDATE {ADA} SET age = 0")
@@ -284,7 +284,7 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
         site.history(database="peple")
 
 
-def test_the_history_tells_drops_from_other_changes_of_the_schema(site: ArchivedSite) -> None:
+def test_history_distinguishes_drops_from_other_schema_changes(site: ArchivedSite) -> None:
     drop = site.run("DROP CLASS Knows UNSAFE")
     site.sql("CREATE CLASS Note")
     site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)))
@@ -325,7 +325,7 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     site.sql(f"UPDATE {ADA} SET fare = 1")
     plan = Job(recovery=Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request))
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
-    assert "Records written later: 1 of these, and 0 elsewhere." in describe_plan(plan)
+    assert "Modified since then: 1 of the affected records, and 0 other records." in describe_plan(plan)
     assert to_json_form(plan.recovery.request.undo.resolved)["total"]["id"] == format_statement_id(wrong)
     history = ["history", "--database", NAME, "--repository", site.repository.location]
     for options in ([], ["--record", "6:0"]):
@@ -335,7 +335,7 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
         assert any(format_statement_id(wrong) in line and line.endswith(ending) for line in lines)
 
 
-def test_refused_field_of_a_vertex_does_not_keep_its_created_edge(site: ArchivedSite) -> None:
+def test_created_edge_is_deleted_despite_a_field_conflict_on_its_vertex(site: ArchivedSite) -> None:
     ids = [site.run(f"UPDATE {CY} SET name = 'Cyd', age = 0"), site.run(f"CREATE EDGE Knows FROM {ADA} TO {CY}")]
     site.sql("CREATE VERTEX Person SET name = 'Cy'")
     part = site.undo(ids, "skip").part
@@ -375,7 +375,7 @@ def test_recovery_of_a_dropped_class_is_undone_together_with_an_earlier_update(s
     assert site.undo([wrong, recovery]).part.deleted == 1
 
 
-def test_all_attempts_of_a_recovery_name_one_statement(site: ArchivedSite) -> None:
+def test_all_recovery_attempts_share_one_statement_id(site: ArchivedSite) -> None:
     point = site.back_up()
     attempt = RecordingAttempt("job")
     request = RecoverRequest(database=NAME, selection={"classes": ["Person"]})

@@ -18,7 +18,7 @@ from tests.support.nodes import entries
 __all__ = ["site"]
 
 
-def test_statement_that_a_failover_has_cut_is_undone(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statement_interrupted_by_a_failover_is_undone(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     positions = []
     monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 2)
     site.between_writes = lambda: positions.append(site.position)
@@ -36,7 +36,9 @@ def test_statement_that_a_failover_has_cut_is_undone(site: ArchivedSite, monkeyp
     assert not site.undo(cut).records
 
 
-def test_order_holds_if_the_old_log_has_overtaken_the_new(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statement_order_is_kept_if_the_old_primary_has_higher_log_indexes(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     before = read_documents(site)
     ids = [site.run(f"UPDATE {ADA} SET age = {age}") for age in range(10)]
     old_end = site.position
@@ -75,9 +77,9 @@ def test_copy_without_the_last_files_of_the_old_primary_refuses_the_undo(site: A
     site.repository.objects.delete(old_archive.format_name(2))
     for name, _ in old_archive.open_end_markers(0).list_names():
         site.repository.objects.delete(name)
-    with raises_error(reasons.archive_gap, match="last change files of the old primary"):
+    with raises_error(reasons.archive_gap, match="old primary's last change files"):
         site.undo(wrong)
-    assert "last change files of the old primary" in site.history().warnings[0]
+    assert "old primary's last change files" in site.history().warnings[0]
 
 
 def test_database_that_is_newer_than_the_promotion_needs_no_snapshot(site: ArchivedSite) -> None:

@@ -89,7 +89,7 @@ def test_targets_outside_the_archive_are_refused_before_any_change(repository: R
             read()
 
 
-def test_a_writer_that_wakes_up_late_is_fenced(repository: Repository) -> None:
+def test_stale_writer_is_fenced(repository: Repository) -> None:
     changes = make_changes(4)
     frozen = Archive(repository, CLUSTER)
     successor = Archive(repository, CLUSTER)
@@ -116,7 +116,7 @@ def test_large_appends_are_split_between_commands(repository: Repository, monkey
     assert list(archive.read_changes(ORIGIN)) == changes
 
 
-def test_a_gap_is_named_and_never_crossed(repository: Repository) -> None:
+def test_gap_is_reported_and_reads_across_it_fail(repository: Repository) -> None:
     changes = make_changes(30)
     archive = write_archive(repository, CLUSTER, changes[:5])
     end = archive.read_end()
@@ -157,7 +157,7 @@ def test_a_writer_continues_after_a_damaged_last_file(repository: Repository) ->
 
 
 @pytest.mark.parametrize("summaries", ["none", "whole", "outline only", "damaged"])
-def test_searches_give_the_same_with_and_without_summaries(
+def test_search_results_do_not_depend_on_summaries(
     repository: Repository, monkeypatch: pytest.MonkeyPatch, summaries: str
 ) -> None:
     # Statement 77 of ann has writes in several groups. Between them are statements with one write.

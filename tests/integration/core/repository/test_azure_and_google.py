@@ -52,7 +52,7 @@ class FakeCloud:
     def respond(self, _method: str, path: str, headers: Mapping[str, str], body: bytes) -> HttpAnswer:
         if "/token" in path:
             self.token_requests.append(f"{path} {body.decode()}")
-            # Each token expires at once.
+            # Each token expires immediately.
             answer = {"access_token": f"token-{len(self.token_requests)}", "expires_in": 0, "expires_on": "0"}
             return HttpAnswer(self.token_status, json.dumps(answer).encode())
         token = headers.get("authorization", "").removeprefix("Bearer ")
@@ -68,7 +68,7 @@ class FakeCloud:
 
 @pytest.fixture
 def cloud(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCloud]:
-    """A machine without credentials, whose metadata services are those of the fake."""
+    """A machine without credentials, whose metadata services point to `FakeCloud`."""
     for name in list(os.environ):
         if name.startswith(("AZURE_", "GOOGLE_", "IDENTITY_")) or name.lower().endswith("_proxy"):
             monkeypatch.delenv(name)
@@ -100,9 +100,11 @@ def test_identity_gets_and_renews_tokens(cloud: FakeCloud, scheme: str, variable
 
 
 @pytest.mark.parametrize(("scheme", "variables"), [identity[:2] for identity in IDENTITIES])
-def test_404_of_token_service_is_no_missing_object(cloud: FakeCloud, scheme: str, variables: dict[str, str]) -> None:
+def test_token_service_404_is_not_treated_as_a_missing_object(
+    cloud: FakeCloud, scheme: str, variables: dict[str, str]
+) -> None:
     cloud.token_status = 404
-    with pytest.raises(RepositoryUnusable, match=r"got no token for .* \(404\)"):
+    with pytest.raises(RepositoryUnusable, match=r"could not obtain a token for .* \(404\)"):
         cloud.connect(scheme, variables).get("a")
 
 
@@ -126,9 +128,13 @@ def test_replaced_google_key_needs_no_restart(cloud: FakeCloud, file: str) -> No
         ("az", {"AZURE_STORAGE_KEY": "hunter2!"}, "AZURE_STORAGE_KEY are malformed"),
         ("az", {"AZURE_STORAGE_TOKEN": "hunter2\n"}, "line feed"),
         ("az", {"AZURE_CLIENT_SECRET": "hunter2"}, "incomplete.*AZURE_TENANT_ID"),
-        ("az", {**APPLICATION, "AZURE_FEDERATED_TOKEN_FILE": "missing"}, "no token for AZURE_FEDERATED_TOKEN_FILE"),
-        ("az", {"AZURE_STORAGE_SAS_TOKEN": "sv=1&sig=hunter2"}, "does not answer"),
-        ("gs", {"GOOGLE_APPLICATION_CREDENTIALS": '{"private_key": "hunter2"}'}, "must name a readable key file"),
+        (
+            "az",
+            {**APPLICATION, "AZURE_FEDERATED_TOKEN_FILE": "missing"},
+            "could not obtain a token for AZURE_FEDERATED_TOKEN_FILE",
+        ),
+        ("az", {"AZURE_STORAGE_SAS_TOKEN": "sv=1&sig=hunter2"}, "did not respond"),
+        ("gs", {"GOOGLE_APPLICATION_CREDENTIALS": '{"private_key": "hunter2"}'}, "must point to a readable key file"),
         ("gs", {"GOOGLE_APPLICATION_CREDENTIALS": "quoted"}, "malformed"),
         ("gs", {"GOOGLE_APPLICATION_CREDENTIALS": "federation"}, "`external_account` are not supported"),
     ],
@@ -161,13 +167,13 @@ def test_bucket_uses_proxy_while_metadata_service_is_exempt(cloud: FakeCloud, sc
     assert cloud.token_requests[0].startswith("/")
 
 
-def test_sas_gives_only_its_rights(azure: AzureServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sas_token_permissions_are_enforced(azure: AzureServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AZURE_STORAGE_KEY")
     monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", azure.create_sas("rcwdl"))
     open_repository(azure.address("sas"), create=True).objects.check_writable()
     monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", azure.create_sas("rl"))
     store = open_repository(azure.address("sas")).objects
-    with pytest.raises(RepositoryUnusable, match="denies this to the credentials from AZURE_STORAGE_SAS_TOKEN"):
+    with pytest.raises(RepositoryUnusable, match="denied access to the credentials from AZURE_STORAGE_SAS_TOKEN"):
         store.check_writable()
     with pytest.raises(RepositoryUnusable, match="AZURE_STORAGE_SAS_TOKEN"):
         store.delete("format.json")
@@ -178,9 +184,9 @@ def test_locks_are_refused_and_never_claimed(provider: str, request: pytest.Fixt
     address = request.getfixturevalue(provider).address("locks")
     with pytest.raises(RepositoryUnusable, match="without --lock-days"):
         create_repository(address, {}, 1, lock_days=7)
-    with pytest.raises(RepositoryMissing, match="To give up the locks"):
+    with pytest.raises(RepositoryMissing, match="To create it without locks"):
         open_copy_target(address, 7, create=True, remedy="")
-    with pytest.raises(UnsupportedAddress, match="only an S3 bucket"):
+    with pytest.raises(UnsupportedAddress, match="requires an S3 bucket"):
         build_past_address(address, "2026-12-20T10:00:00Z")
     # Another tool has copied the objects of a locked repository.
     create_format_file(connect(address), FormatFile(Protection("copied", lock_days=7)))
@@ -194,7 +200,7 @@ def test_kit_distinguishes_providers_and_accounts() -> None:
         assert [other for other in locations if is_same_location(location, other)] == [location]
 
 
-def test_archived_blobs_are_named_and_not_reused(azure: AzureServer) -> None:
+def test_archived_blobs_are_reported_and_not_reused(azure: AzureServer) -> None:
     store = build_sample_store(pages=1)
     repository = open_repository(azure.address("tiers"), create=True)
     names = set(list_snapshot_objects(take_snapshot(store, repository, "s1")[0]))

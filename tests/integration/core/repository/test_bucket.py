@@ -44,12 +44,12 @@ def store(address: str) -> ObjectStore:
 @pytest.mark.parametrize(
     ("fault", "error", "remedy"),
     [
-        (Fault.FULL, RepositoryFull, "Free some space"),
+        (Fault.FULL, RepositoryFull, "Free up space"),
         (Fault.EXPIRED, RepositoryUnusable, "Renew them"),
-        (Fault.CLOCK, RepositoryUnusable, "clock of this machine"),
+        (Fault.CLOCK, RepositoryUnusable, "this machine's clock is wrong"),
     ],
 )
-def test_a_refusal_names_the_remedy(
+def test_rejected_request_reports_a_remedy(
     store: ObjectStore, proxy: Proxy, fault: Fault, error: type[QuiesceError], remedy: str
 ) -> None:
     proxy.inject(*[fault] * 20)
@@ -60,7 +60,7 @@ def test_a_refusal_names_the_remedy(
 def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
     address: str, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A backup that has found its base cancels the reads of other manifests. How many of them have begun is chance.
+    # A backup that has found its base cancels the reads of other manifests. The number already started would vary.
     monkeypatch.setattr("quiesce_core.repository.repository.READ_AHEAD", 1)
     store = build_sample_store(pages=2)
     repository = open_repository(address, create=True)
@@ -72,7 +72,7 @@ def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
         proxy.requests.clear()
         take_snapshot(store, repository, f"s{number:02}")
         counts.append(len(proxy.requests))
-    # A backup with a delta has other requests than one without.
+    # A backup with a delta sends different requests than a backup without one.
     assert max(counts[4:]) <= max(counts[1:4])
     assert len(repository.list_snapshots()) == 8
     proxy.requests.clear()
@@ -84,16 +84,16 @@ def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
 @pytest.mark.usefixtures("no_power_is_lost")
 @pytest.mark.long
 def test_backups_restores_and_garbage_collection_survive_faults(address: str, proxy: Proxy, s3: S3Server) -> None:
-    """Each of them succeeds, or fails with a typed error and succeeds later. No snapshot is harmed."""
+    """Each operation succeeds, or fails with a typed error and succeeds later. No snapshot is harmed."""
     store = build_sample_store(pages=3)
     repository = open_repository(address, create=True)
     now_ms = clock_ms()
     # What each snapshot must contain, and the successful ones that are not removed.
-    right: dict[str, Bodies] = {}
+    expected_records: dict[str, Bodies] = {}
     kept: list[str] = []
     failures: list[QuiesceError] = []
 
-    def repeated(work: Callable[[], object]) -> None:
+    def retry(work: Callable[[], object]) -> None:
         for _ in range(20):
             try:
                 work()
@@ -104,20 +104,20 @@ def test_backups_restores_and_garbage_collection_survive_faults(address: str, pr
 
     def back_up() -> None:
         # A backup that is repeated has a new id.
-        snapshot_id = f"s{len(right):03}"
-        right[snapshot_id] = read_live_records(store)
+        snapshot_id = f"s{len(expected_records):03}"
+        expected_records[snapshot_id] = read_live_records(store)
         take_snapshot(store, repository, snapshot_id)
         kept.append(snapshot_id)
 
     proxy.disturb(0.25, seed=1)
     for number in range(12):
         store.put(1, 3, number, b'{"n":%d}' % number)
-        repeated(back_up)
+        retry(back_up)
         now_ms += DAY_MS
         if number % 3 == 2:
-            repeated(partial(remove_snapshot, repository, kept.pop(0), lambda _: None, now_ms=now_ms))
-            repeated(partial(collect_garbage, repository, now_ms))
-        repeated(lambda: read_snapshot_records(repository, kept[-1]))
+            retry(partial(remove_snapshot, repository, kept.pop(0), lambda _: None, now_ms=now_ms))
+            retry(partial(collect_garbage, repository, now_ms))
+        retry(lambda: read_snapshot_records(repository, kept[-1]))
         if number == 6:
             s3.kill()
             with pytest.raises(RepositoryUnusable):
@@ -131,18 +131,20 @@ def test_backups_restores_and_garbage_collection_survive_faults(address: str, pr
                 with pytest.raises(QuiesceError) as caught:
                     back_up()
                 failures.append(caught.value)
-            repeated(partial(remove_snapshot, repository, kept.pop(0), lambda _: None, now_ms=now_ms))
-            repeated(partial(collect_garbage, repository, now_ms))
-            repeated(lambda: read_snapshot_records(repository, kept[0]))
+            retry(partial(remove_snapshot, repository, kept.pop(0), lambda _: None, now_ms=now_ms))
+            retry(partial(collect_garbage, repository, now_ms))
+            retry(lambda: read_snapshot_records(repository, kept[0]))
             proxy.full = False
     assert failures
     proxy.disturb(0, seed=0)
     for _ in range(3):
         now_ms += 2 * DAY_MS
         collect_garbage(repository, now_ms)
-    there = [manifest.snapshot_id for manifest in repository.list_snapshots()]
-    assert set(kept) <= set(there)
-    assert all(read_snapshot_records(repository, snapshot_id) == right[snapshot_id] for snapshot_id in there)
+    remaining_ids = [manifest.snapshot_id for manifest in repository.list_snapshots()]
+    assert set(kept) <= set(remaining_ids)
+    assert all(
+        read_snapshot_records(repository, snapshot_id) == expected_records[snapshot_id] for snapshot_id in remaining_ids
+    )
     report = report_damage(repository, 1, now_ms)
     assert (report.garbage_bytes, report.damages) == (0, [])
     # Nothing of the failed attempts is left for ever.
@@ -152,7 +154,7 @@ def test_backups_restores_and_garbage_collection_survive_faults(address: str, pr
 
 
 def test_node_deletes_only_its_probe(address: str, proxy: Proxy) -> None:
-    """So its identity needs no right to delete snapshots."""
+    """A node's credentials therefore need no permission to delete snapshots."""
     repository = open_repository(address, create=True)
     proxy.requests.clear()
     repository.objects.check_writable()

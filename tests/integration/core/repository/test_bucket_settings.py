@@ -110,7 +110,7 @@ def test_address_without_endpoint_uses_its_profile_then_the_environment(
     config = f"[default]\n{KEYS}[profile far]\n{KEYS}endpoint_url = {s3.endpoint}"
     configure(monkeypatch, config=config, AWS_ENDPOINT_URL=CLOSED)
     assert_works("s3://backups/x?profile=far")
-    assert_fails("s3://backups/x", f"the server {CLOSED} does not answer")
+    assert_fails("s3://backups/x", f"the server {CLOSED} did not respond")
 
 
 def test_role_is_assumed_and_no_secret_is_logged(
@@ -158,7 +158,7 @@ def test_web_identity_is_exchanged_and_renewed(s3: S3Server, proxy: Proxy, monke
     "send",
     [*REQUESTS.values(), lambda store: store.put_if_absent("packs/b", b"x"), lambda store: store.get_size("packs/a")],
 )
-def test_renewed_file_is_read_after_a_refusal(
+def test_credentials_file_is_reloaded_after_a_rejection(
     s3: S3Server, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, send: Request
 ) -> None:
     prefix = os.urandom(8).hex()
@@ -172,7 +172,7 @@ def test_renewed_file_is_read_after_a_refusal(
     send(store)
 
 
-def test_unreadable_file_does_not_end_a_running_job(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_malformed_credentials_file_does_not_fail_a_running_job(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket_settings, "RELOAD_S", 0)
     configure(monkeypatch, f"[default]\n{KEYS}")
     assert_works(s3.address("x"))
@@ -186,25 +186,28 @@ VARIABLES = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
 @pytest.mark.parametrize(
     ("settings", "pattern"),
     [
-        ({}, "has no credentials: .* metadata service"),
+        ({}, "no credentials were found in .* metadata service"),
         ({"AWS_PROFILE": "typo"}, "no profile `typo`. Correct AWS_PROFILE"),
-        ({"AWS_ACCESS_KEY_ID": KEY}, "lack AWS_SECRET_ACCESS_KEY"),
+        ({"AWS_ACCESS_KEY_ID": KEY}, "are incomplete. Set AWS_SECRET_ACCESS_KEY"),
         ({**VARIABLES, "AWS_ACCESS_KEY_ID": f"{KEY}\n"}, "access key from AWS_ACCESS_KEY_ID .* line feed"),
         ({**VARIABLES, "AWS_SECRET_ACCESS_KEY": f"{SECRET}\n"}, "secret key from .* line feed"),
         ({**VARIABLES, "AWS_SESSION_TOKEN": "hunter2\n"}, "session token from .* line feed"),
         ({**VARIABLES, "AWS_SSE_KMS_KEY_ID": "hunter2\n"}, "AWS_SSE_KMS_KEY_ID contains a line feed"),
-        ({**VARIABLES, "AWS_ACCESS_KEY_ID": "other"}, "does not know the access key from AWS_ACCESS_KEY_ID"),
+        ({**VARIABLES, "AWS_ACCESS_KEY_ID": "other"}, "does not recognize the access key from AWS_ACCESS_KEY_ID"),
         ({**VARIABLES, "AWS_SECRET_ACCESS_KEY": "hunter2"}, "secret key is wrong"),
-        ({**VARIABLES, "AWS_SESSION_TOKEN": "hunter2"}, "refuses the session token"),
-        ({**VARIABLES, "SSL_CERT_FILE": "missing"}, "SSL_CERT_FILE names missing, which cannot be read"),
-        ({**VARIABLES, "AWS_CA_BUNDLE": ".aws/config"}, "AWS_CA_BUNDLE .* has no certificate"),
-        ({**VARIABLES, "http_proxy": "http://ada:hunter2@127.0.0.1:1"}, "the proxy 127.0.0.1:1 gives no connection"),
-        ({**VARIABLES, "all_proxy": "socks5://ada:hunter2@host"}, "all_proxy lacks the form"),
-        ({"credentials": "aws_secret_access_key = hunter2"}, "credentials cannot be read as a file of profiles"),
-        ({"config": "[default]\ncredential_process = sh -c 'echo hunter2 >&2; exit 3'"}, "`sh` ended with exit code 3"),
+        ({**VARIABLES, "AWS_SESSION_TOKEN": "hunter2"}, "rejected the session token"),
+        ({**VARIABLES, "SSL_CERT_FILE": "missing"}, "SSL_CERT_FILE points to missing, which cannot be read"),
+        ({**VARIABLES, "AWS_CA_BUNDLE": ".aws/config"}, "AWS_CA_BUNDLE .* contains no certificate"),
+        ({**VARIABLES, "http_proxy": "http://ada:hunter2@127.0.0.1:1"}, "could not connect .* the proxy 127.0.0.1:1 "),
+        ({**VARIABLES, "all_proxy": "socks5://ada:hunter2@host"}, "all_proxy must have the form"),
+        ({"credentials": "aws_secret_access_key = hunter2"}, "credentials cannot be read as an AWS profile file"),
+        (
+            {"config": "[default]\ncredential_process = sh -c 'echo hunter2 >&2; exit 3'"},
+            "`sh` failed with exit code 3",
+        ),
         ({"config": "[default]\ncredential_process = echo hunter2"}, "cannot be read .JSONDecodeError"),
-        ({"config": "[default]\ncredential_process = missing"}, "need missing: No such file"),
-        ({"AWS_ROLE_ARN": ROLE, "AWS_WEB_IDENTITY_TOKEN_FILE": "missing"}, "need missing: No such file"),
+        ({"config": "[default]\ncredential_process = missing"}, "credentials from missing: No such file"),
+        ({"AWS_ROLE_ARN": ROLE, "AWS_WEB_IDENTITY_TOKEN_FILE": "missing"}, "credentials from missing: No such file"),
     ],
 )
 def test_error_names_the_cause(s3: S3Server, monkeypatch: pytest.MonkeyPatch, settings: Any, pattern: str) -> None:
@@ -222,21 +225,21 @@ def test_hanging_credential_process_is_killed(s3: S3Server, monkeypatch: pytest.
     monkeypatch.setattr(bucket_settings, "PROCESS_TIMEOUT_S", 0.05)
     config = f"[default]\nrole_arn = {ROLE}\nsource_profile = base\n[profile base]\ncredential_process = sleep 999"
     configure(monkeypatch, config=config)
-    assert_fails(s3.address("x"), "`sleep` did not end")
+    assert_fails(s3.address("x"), "`sleep` timed out")
 
 
-def test_hanging_search_has_a_deadline(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_credential_lookup_times_out(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket_settings, "SEARCH_TIMEOUT_S", 0.05)
     # This server accepts connections, and never answers.
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as service:
         endpoint = f"http://127.0.0.1:{service.server_port}"
         configure(monkeypatch, AWS_EC2_METADATA_SERVICE_ENDPOINT=endpoint, AWS_METADATA_SERVICE_TIMEOUT="999")
-        assert_fails(s3.address("x"), "search for credentials did not end")
+        assert_fails(s3.address("x"), "credential lookup timed out")
 
 
 @contextmanager
 def running_https(s3: S3Server, *, is_authority: bool = False) -> Iterator[Proxy]:
-    """Run a front for the server. Its certificate is self-signed, and in `trusted/server.crt`."""
+    """Run a TLS proxy in front of the server, with a self-signed certificate in `trusted/server.crt`."""
     key = ec.generate_private_key(ec.SECP256R1())
     now = datetime.now(UTC)
     name = x509.Name.from_rfc4514_string("CN=s3")
@@ -268,25 +271,23 @@ def running_https(s3: S3Server, *, is_authority: bool = False) -> Iterator[Proxy
 def test_private_authority_is_trusted(s3: S3Server, monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
     with running_https(s3) as front:
         configure(monkeypatch, **VARIABLES)
-        assert_fails(s3.address("x", front.endpoint), r"refuses the certificate .*\(.+\)\. Set AWS_CA_BUNDLE")
+        assert_fails(s3.address("x", front.endpoint), r"could not verify the certificate .*\(.+\)\. Set AWS_CA_BUNDLE")
         configure(monkeypatch, **settings)
         assert_works(s3.address("x", front.endpoint))
 
 
-def test_refused_certificate_has_its_reason(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_error_includes_the_reason(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     with running_https(s3, is_authority=True) as front:
         configure(monkeypatch, **VARIABLES, AWS_CA_BUNDLE="trusted/server.crt")
         with pytest.raises(RepositoryUnusable, match=r"CaUsedAsEndEntity.*CA:FALSE"):
             open_repository(s3.address("x", front.endpoint))
 
 
-def test_proxy_is_used_unless_the_server_is_excepted(
-    s3: S3Server, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_proxy_is_used_unless_no_proxy_matches(s3: S3Server, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     with running_https(s3) as front:
         address = s3.address("x", front.endpoint)
         configure(monkeypatch, **VARIABLES, AWS_CA_BUNDLE="trusted/server.crt", HTTPS_PROXY=proxy.endpoint)
-        assert_fails(address, f"the proxy 127.0.0.1:{proxy.server_port} gives no connection")
+        assert_fails(address, f"could not connect .* the proxy 127.0.0.1:{proxy.server_port} ")
         proxy.tunnel_ports.add(front.server_port)
         assert_works(address)
         proxy.tunnel_ports.clear()

@@ -1,4 +1,4 @@
-"""Copies of snapshots fill the link, keep their work, and continue past an object that a repository refuses."""
+"""Snapshot copies saturate the link, resume after interruptions, and continue past a rejected object."""
 
 from __future__ import annotations
 
@@ -86,10 +86,10 @@ def test_failed_copy_leaves_the_lease_of_a_concurrent_copy(
     source: Repository, target: Repository, proxy: Proxy
 ) -> None:
     WriterLease(target, "small", clock_ms)
-    concurrent_notes = list(target.objects.list_objects(storage.WRITERS))
+    concurrent_leases = list(target.objects.list_objects(storage.WRITERS))
     with proxy.failing(Fault.DENIED, "PUT", "/snapshots/"), pytest.raises(RepositoryUnusable):
         copy_snapshot(source, target, source.read_manifest("small"), lambda *_: None)
-    assert list(target.objects.list_objects(storage.WRITERS)) == concurrent_notes
+    assert list(target.objects.list_objects(storage.WRITERS)) == concurrent_leases
 
 
 def test_slow_link_downloads_one_pack_at_a_time(

@@ -33,7 +33,7 @@ pytestmark = pytest.mark.usefixtures("no_power_is_lost")
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Repository:
-    """A repository with the sound snapshot `good`."""
+    """A repository with the intact snapshot `good`."""
     opened = open_repository(tmp_path / "repository", create=True)
     take_snapshot_with_delta(build_sample_store(pages=1), opened, "good")
     return opened
@@ -60,7 +60,7 @@ FILES: list[Callable[[Path], None]] = [to_device, os.mkfifo, bound_socket, Path.
 
 
 def changed(**fields: Any) -> Callable[[Path], None]:
-    """Return what writes the manifest of `good` with other values, and a right checksum."""
+    """Return a function that writes the manifest of `good` with changed fields and a valid checksum."""
 
     def write(path: Path) -> None:
         document = json.loads((path.parent / "good.manifest").read_bytes())
@@ -102,7 +102,7 @@ def reseal(text: bytes) -> bytes:
     return blank[:start] + compute_digest(blank).hex().encode() + blank[start + 64 :]
 
 
-# A folder is no object.
+# A directory is not listed as an object.
 @pytest.mark.parametrize("make", [*(make for make in FILES if make is not Path.mkdir), *MANIFESTS])
 def test_bad_manifest_is_listed_as_damaged_and_others_stay_readable(
     repository: Repository, tmp_path: Path, make: Callable[[Path], object]
@@ -205,7 +205,9 @@ def test_error_names_bad_pack(repository: Repository, make: Callable[[Path], Non
 
 
 @pytest.mark.parametrize("make", FILES)
-def test_bad_markers_and_drill_records(repository: Repository, make: Callable[[Path], None]) -> None:
+def test_damaged_markers_and_drill_records_are_reported_and_do_not_block_reads(
+    repository: Repository, make: Callable[[Path], None]
+) -> None:
     root = Path(repository.location)
     now_ms = clock_ms()
     for name in ("pins/good.x.json", "removals/good.x.json", "claims/good.x.json", "verified/good/x.drill"):
@@ -213,7 +215,7 @@ def test_bad_markers_and_drill_records(repository: Repository, make: Callable[[P
         make(root / name)
     damages: list[DamagedObject] = []
     assert read_verified_times(repository, ["good"], damages.append) == {}
-    # Folders are no records.
+    # A directory is not listed as a drill record.
     assert [one.fields["object"] for one in damages] == ["verified/good/x.drill"] * (make is not Path.mkdir)
     if make is not Path.mkdir:
         assert "cannot be read" in read_pin_reasons(repository, now_ms)["good"]
@@ -243,13 +245,13 @@ def test_symlinks_cannot_escape_repository(repository: Repository, tmp_path: Pat
     with pytest.raises(DamagedObject, match="symbolic link"):
         remove_snapshot(repository, "good", lambda _: None, now_ms=clock_ms())
     assert (outside / "thesis").exists()
-    with pytest.raises(DamagedObject, match="not the name of an object"):
+    with pytest.raises(DamagedObject, match="not a valid object name"):
         repository.objects.get("snapshots/../../documents/thesis")
     with pytest.raises(RepositoryUnusable, match="symbolic link"):
         repository.objects.put_if_absent("verified/good/x.drill", b"")
 
 
-def test_too_many_files_and_too_many_levels(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_limits_file_count_and_depth(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
     root = Path(repository.location)
     deep = root / "packs"
     for _ in range(100):
@@ -267,7 +269,7 @@ def test_too_many_files_and_too_many_levels(repository: Repository, monkeypatch:
     verify_snapshot(repository, "good")
 
 
-def test_a_database_definition_that_is_too_long(repository: Repository) -> None:
+def test_oversized_database_definition_is_reported_as_damaged(repository: Repository) -> None:
     point = RecoveryPoint(repository, repository.read_manifest("good"))
     first = point.table.rows[0]
     point.table.rows[:] = [msgspec.structs.replace(first, segment=n, raw_length=60 << 20) for n in range(1000)]

@@ -62,7 +62,7 @@ def address(request: pytest.FixtureRequest, s3: S3Server, tmp_path: Path, monkey
 
 
 def attack(s3: S3Server, address: str) -> None:
-    """Delete every version that can be deleted, and hide the others behind other bytes or a deletion."""
+    """Delete every version that can be deleted, and hide the others behind a new version or a delete marker."""
     client = s3.client()
     prefix = address.partition("?")[0].rpartition("/")[2]
     found = client.list_object_versions(Bucket=LOCKED_BUCKET, Prefix=prefix)
@@ -98,7 +98,7 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
     rescued = open_repository(tmp_path / "rescued", create=True)
     assert copy_snapshot(past, rescued, find_snapshot(past, "latest"), lambda _done, _total: None)
     verify_snapshot(rescued, "s2")
-    with pytest.raises(RepositoryUnusable, match="past"):
+    with pytest.raises(RepositoryUnusable, match="`bucket-time` is read-only"):
         take_snapshot(store, past, "s3")
 
 
@@ -160,13 +160,13 @@ def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
     store = build_sample_store(pages=1)
     repository = open_repository(address)
     back_up(store, repository, "s1")
-    there = capture_time_between_changes()
+    before_deletion = capture_time_between_changes()
     remove_snapshot(repository, "s1", lambda _: None, now_ms=clock_ms())
     collect_garbage(repository, clock_ms(), grace_ms=0)
     assert repository.list_packs() == {}
-    gone = capture_time_between_changes()
+    after_deletion = capture_time_between_changes()
     back_up(store, repository, "s2")
-    for at, expected in ((there, ["s1"]), (gone, []), (capture_time_between_changes(), ["s2"])):
+    for at, expected in ((before_deletion, ["s1"]), (after_deletion, []), (capture_time_between_changes(), ["s2"])):
         past = open_repository(build_past_address(address, at))
         assert [one.snapshot_id for one in past.list_snapshots()] == expected
         for snapshot_id in expected:
@@ -271,7 +271,7 @@ def test_only_a_bucket_with_object_lock_can_have_locks(s3: S3Server, tmp_path: P
         take_snapshot(build_sample_store(pages=1), plain, "s1")
         with pytest.raises(RepositoryUnusable, match="--lock-days"):
             check_locks(plain, plain.read_manifest("s1"), lambda _done, _total: None)
-    with pytest.raises(UnsupportedAddress, match="as it was"):
+    with pytest.raises(UnsupportedAddress, match="earlier state of a repository requires an S3 bucket"):
         build_past_address(str(tmp_path), capture_time_between_changes())
 
 
@@ -293,7 +293,7 @@ def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
     assert run(["snapshots", "list", "--repository", address]) != 0
     assert "--bucket-time" in capsys.readouterr().err
     assert run(["init", "--from-kit", kit]) != 0
-    assert "hidden until their locks end" in capsys.readouterr().err
+    assert "remain in the bucket until their locks expire" in capsys.readouterr().err
     # The cluster keeps its keys if the hidden snapshots are copied to a new repository.
     init = ["init", "--from-kit", kit, "--repository", new_address]
     assert run(init) != 0

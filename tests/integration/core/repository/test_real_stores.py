@@ -1,4 +1,4 @@
-"""Stores as they are: virtual-hosted addresses, keys that other tools have left, and SAS tokens that expire."""
+"""Quirks of real object stores: virtual-hosted addresses, keys left by other tools, and SAS tokens that expire."""
 
 from __future__ import annotations
 
@@ -116,13 +116,13 @@ def test_address_that_gives_no_virtual_host_is_refused(address: str) -> None:
 
 
 @pytest.mark.parametrize("keys", [FOREIGN_KEYS, FOLDER_MARKERS], ids=["foreign keys", "folder markers"])
-def test_foreign_keys_stop_nothing_in_s3(s3: S3Server, gateway: Gateway, keys: list[str]) -> None:
+def test_foreign_object_keys_are_ignored_in_s3(s3: S3Server, gateway: Gateway, keys: list[str]) -> None:
     prefix = os.urandom(8).hex()
     gateway.foreign_keys = [f"{prefix}/{key}" for key in keys]
     use_repository(s3.address(prefix, gateway.endpoint))
 
 
-def test_foreign_keys_stop_nothing_at_google(google: GoogleServer) -> None:
+def test_foreign_object_keys_are_ignored_in_google_cloud(google: GoogleServer) -> None:
     prefix = os.urandom(8).hex()
     for key in ("packs//x", "snapshots//x", "tables/zz//x", "changes//x"):
         google.put_raw_key(f"{prefix}/{key}")

@@ -1,4 +1,4 @@
-"""The recovery kit opens its repositories when little else is left, and the doctor knows when it is old."""
+"""The recovery kit opens its repositories even if their key objects are lost, and the doctor detects an old kit."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
         Path("main/format.json").unlink()
     else:
         Path("main/format.json").write_text("{")
-    with pytest.raises(RepositoryUnusable, match="can only be read"):
+    with pytest.raises(RepositoryUnusable, match="it is read-only"):
         back_up("s2", key_file=KIT)
     assert run_with_key("snapshots list --repository ./main", "main-recovery.key") != 0
     if not loss.startswith("damaged"):
@@ -174,7 +174,7 @@ def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
     run_ok(f"repository check {address} --snapshot s2 --locks")
 
 
-def test_kit_does_not_take_an_empty_directory_for_its_repository() -> None:
+def test_kit_does_not_mistake_an_empty_directory_for_its_repository() -> None:
     """A mount may be missing."""
     shutil.rmtree("main")
     assert run_with_key("repository repair main", KIT) != 0
@@ -202,7 +202,7 @@ def test_old_kit_without_key_objects_reads_old_snapshots_and_revives_no_key() ->
     verify_with_kit("s1")
     with pytest.raises(DamagedObject, match="use a newer kit"):
         verify_with_kit("s2")
-    with pytest.raises(RepositoryUnusable, match="master key that the recovery kit lacks"):
+    with pytest.raises(RepositoryUnusable, match="master key that is not in the recovery kit"):
         restore_key_objects(read_kit(KIT), "main", 5)
     assert not Path("main/keys").exists()
 
@@ -262,7 +262,7 @@ def test_kit_opens_a_plain_repository_that_it_lists() -> None:
     run_ok("repository check ./plain --snapshot s1", KIT)
 
 
-def test_rotation_names_the_keys_that_stay(capsys: Capture) -> None:
+def test_rotation_lists_kept_and_removed_keys(capsys: Capture) -> None:
     run_ok("repository keys add main auditor.key --label auditor")
     capsys.readouterr()
     run_ok(f"repository keys rotate main {KIT} --yes")
@@ -308,7 +308,7 @@ def test_authority_of_the_kit_issues_certificates() -> None:
         write_authority(authority, Path("other"))
 
 
-def test_cut_or_mistyped_kit_is_refused() -> None:
+def test_truncated_or_mistyped_kit_is_refused() -> None:
     text = KIT.read_text()
     kit = read_kit(KIT)
     for length in sample(range(30, len(text) - 1), 7):
@@ -322,7 +322,7 @@ def test_cut_or_mistyped_kit_is_refused() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-16-le", "cp1252"])
-def test_files_from_windows_and_keys_from_paper_work(encoding: str) -> None:
+def test_windows_encodings_and_retyped_keys_are_accepted(encoding: str) -> None:
     key = Path("main-recovery.key").read_text().strip()
     kit = read_kit(KIT)
     KIT.write_text(KIT.read_text(), encoding, newline="\r\n")
@@ -357,10 +357,10 @@ def test_passphrase_from_windows_works(stored_prefix: str, encoding: str, monkey
         ("IJ9L", "a wrong character in group 3"),
         ("IKJL", "two swapped characters in group 3"),
         ("IJL", "a missing character in group 3"),
-        ("IJJKL", "a character too many in group 3"),
+        ("IJJKL", "an extra character in group 3"),
     ],
 )
-def test_typing_error_is_named_and_never_becomes_a_key(group: str, mistake: str, capsys: Capture) -> None:
+def test_typo_is_located_and_never_accepted_as_a_key(group: str, mistake: str, capsys: Capture) -> None:
     key = "QK-ABCD-EFGH-IJKL-MNOP-QRST-UVWX-YZ23-4567"
     Path("paper").write_text(key.lower())
     run_ok("repository keys add main paper --label recovery")
@@ -406,8 +406,12 @@ def find_kit_problems(key_file: str = "cluster.key", **more_repositories: str) -
         (["repository keys rotate main new.key --yes"], {}, "keys of repository default have changed"),
         (["certs rotate"], {}, "certificate authority"),
         (["certs rotate", f"repository kit write {KIT}", "certs rotate --finish"], {}, "certificate authority"),
-        (["repository init tape --key-file main.key --recovery-key-file r"], {"tape": "tape"}, "in no recovery kit"),
-        ([], {"offsite": "moved"}, "another address"),
+        (
+            ["repository init tape --key-file main.key --recovery-key-file r"],
+            {"tape": "tape"},
+            "not in any recovery kit",
+        ),
+        ([], {"offsite": "moved"}, "a different address"),
     ],
 )
 def test_doctor_asks_for_a_new_kit_and_its_remedy_works(

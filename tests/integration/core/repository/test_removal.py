@@ -41,6 +41,8 @@ from tests.support.sampling import examples
 
 names = st.sets(st.sampled_from("abcdef"))
 NOW = 1_795_000_000_000
+# More storage operations than any actor performs, so the actor runs to completion.
+ALL_OPERATIONS = 10_000
 
 
 @given(names, st.lists(names))
@@ -53,7 +55,7 @@ def test_referenced_object_is_not_garbage(there: set[str], named: list[set[str]]
 
 @given(st.lists(st.tuples(names, st.integers(-5, 50)), min_size=1), st.integers(0, 60))
 def test_object_is_removable_only_after_full_grace_period(rounds: list[tuple[set[str], int]], grace: int) -> None:
-    """Whatever the clock does: it may be set back."""
+    """This holds even if the clock jumps backwards."""
     lists = [GarbageList(0, 0, {})]
     now = 1_000
     for found, passed in rounds:
@@ -105,7 +107,7 @@ def test_garbage_content_is_rewritten_under_new_name(repository: Repository) -> 
     assert set(list_snapshot_objects(first)).isdisjoint(list_snapshot_objects(second))
     collect_garbage(repository, NOW + GRACE_MS)
     verify_snapshot(repository, "s2")
-    # And is used from then on.
+    # Later snapshots reuse the rewritten objects.
     third, counts = take_snapshot(store, repository, "s3")
     assert list_snapshot_objects(third) == list_snapshot_objects(second)
     assert counts.bytes_uploaded == 0
@@ -129,7 +131,7 @@ def test_unreadable_object_aborts_collection(repository: Repository) -> None:
     remove_snapshot(repository, "s1", lambda _: None, now_ms=NOW)
     with pytest.raises(DamagedObject, match=r"snapshots/s2\.manifest"):
         collect_garbage(repository, NOW)
-    # The way out, by hand.
+    # Removing the damaged snapshot manually unblocks the collection.
     remove_snapshot(repository, "s2", lambda _: None, now_ms=NOW)
     collect_garbage(repository, NOW)
     collect_garbage(repository, NOW + GRACE_MS)
@@ -155,8 +157,8 @@ Begin = Callable[[World], None]
 Start = Callable[[World], Actor]
 
 
-# So many orders with two changes are tried of a race, besides all with one.
-TRIED = examples(50)
+# The number of random interleavings tried per race, in addition to those in which one process runs uninterrupted.
+SAMPLED_INTERLEAVINGS = examples(50)
 # A race in a bucket takes seconds for a single order.
 RACES = pytest.mark.parametrize(
     "storage_kind", ["directory", build_long_param("bucket"), build_long_param("encrypted bucket")]
@@ -167,7 +169,9 @@ def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -
     """Run two processes from where `prepare` leaves the world, in many orders."""
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
         patch.delenv("QUIESCE_KEY_FILE", raising=False)
-        lengths = [_alone(f"{directory}/{number}", prepare, start) for number, start in enumerate((first, second))]
+        lengths = [
+            _count_operations(f"{directory}/{number}", prepare, start) for number, start in enumerate((first, second))
+        ]
     assert min(lengths) > 2
     orders = [
         (swapped, kill, before, between)
@@ -175,15 +179,15 @@ def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -
         for before in range(lengths[swapped])
         for between in range(1, lengths[not swapped] + 1)
     ]
-    # Those with one change are few, and the worst.
+    # Always try the orders in which one process runs uninterrupted while the other is paused: they are the riskiest.
     certain = [order for order in orders if not order[1] and order[3] == lengths[not order[0]]]
     chosen = random.Random(len(orders))
-    orders = chosen.sample(orders, min(TRIED, len(orders))) + certain
+    orders = chosen.sample(orders, min(SAMPLED_INTERLEAVINGS, len(orders))) + certain
     if is_slow(make_address):
         orders = chosen.sample(certain, 1)
     for swapped, kill, before, between in orders:
         address = make_address()
-        world = World(address, 7)
+        world = World(address, seed=7)
         prepare(world)
         starts = (second, first) if swapped else (first, second)
         one, other = (start(world) for start in starts)
@@ -193,8 +197,8 @@ def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -
             if kill:
                 world.kill(one)
             else:
-                world.go_on(one, 10_000)
-            world.go_on(other, 10_000)
+                world.go_on(one, ALL_OPERATIONS)
+            world.go_on(other, ALL_OPERATIONS)
             world.judge()
             world.end()
         except BaseException as error:
@@ -203,9 +207,9 @@ def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -
         shutil.rmtree(address, ignore_errors=True)
 
 
-def _alone(address: str, prepare: Begin, start: Start) -> int:
-    """Return how many operations one does when it is alone."""
-    world = World(address, 7)
+def _count_operations(address: str, prepare: Begin, start: Start) -> int:
+    """Return how many storage operations an actor performs when it runs alone."""
+    world = World(address, seed=7)
     prepare(world)
     actor = start(world)
     done = 0
@@ -215,7 +219,7 @@ def _alone(address: str, prepare: Begin, start: Start) -> int:
     return done
 
 
-def make(world: World, policy: int = 0) -> str:
+def make_snapshot(world: World, policy: int = 0) -> str:
     world.writer(policy)
     latest(world).finish()
     world.judge()
@@ -226,7 +230,7 @@ def latest(world: World) -> Actor:
     return world.actors[-1][0]
 
 
-def up_to(actor: Actor, operation: str) -> None:
+def run_until(actor: Actor, operation: str) -> None:
     while not actor.next.startswith(operation):
         assert not actor.done, f"{actor.name} never came to {operation}"
         actor.step()
@@ -246,12 +250,12 @@ def collector(world: World) -> Actor:
 
 @RACES
 def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> None:
-    """Its marker has expired, the base that it took its pages from is gone, and their time has come."""
+    """The publisher's lease expired, its base snapshot was removed, and the base's packs are due for deletion."""
 
     def prepare(world: World) -> None:
-        make(world)
+        make_snapshot(world)
         world.writer(0)
-        up_to(latest(world), "put claims/")
+        run_until(latest(world), "put claims/")
         remove(world, "s1")
         world.now += 25 * HOUR
         collect_garbage(world.repository, world.now)
@@ -259,12 +263,12 @@ def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> No
 
     race(make_address, prepare, lambda world: world.actors[0][0], collector)
 
-    def looked_once(world: World) -> None:
+    def prepare_after_first_check(world: World) -> None:
         prepare(world)
-        up_to(collector(world), "put sweeps/")
+        run_until(collector(world), "put sweeps/")
 
-    # The collector has found no claim; now it is about to look again.
-    race(make_address, looked_once, lambda world: world.actors[0][0], lambda world: world.actors[1][0])
+    # The collector found no claim, and is about to check again.
+    race(make_address, prepare_after_first_check, lambda world: world.actors[0][0], lambda world: world.actors[1][0])
 
 
 def writer(world: World) -> Actor:
@@ -275,8 +279,8 @@ def writer(world: World) -> Actor:
 @RACES
 def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None:
     for before in range(0, 40, 16 if is_slow(make_address) else 1):
-        world = World(make_address(), 7)
-        make(world)
+        world = World(make_address(), seed=7)
+        make_snapshot(world)
         remove(world, "s1")
         actor = writer(world)
         world.go_on(actor, before)
@@ -287,7 +291,7 @@ def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None
             world.now += 7 * HOUR
             collect_garbage(world.repository, world.now, grace_ms=HOUR)
         # Fails if it cannot publish.
-        world.go_on(actor, 10_000)
+        world.go_on(actor, ALL_OPERATIONS)
         world.end()
     assert before > 10
 
@@ -295,7 +299,7 @@ def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None
 @RACES
 def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
-        make(world)
+        make_snapshot(world)
         remove(world, "s1")
 
     race(make_address, prepare, writer, collector)
@@ -304,7 +308,7 @@ def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
 @RACES
 def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
-        make(world)
+        make_snapshot(world)
         remove(world, "s1")
         collect_garbage(world.repository, world.now)
         world.now += 25 * HOUR
@@ -315,7 +319,7 @@ def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
 @RACES
 def test_race_of_two_collectors(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
-        make(world)
+        make_snapshot(world)
         remove(world, "s1")
         collect_garbage(world.repository, world.now)
         world.now += 25 * HOUR
@@ -325,25 +329,25 @@ def test_race_of_two_collectors(make_address: Addresses) -> None:
 
 @RACES
 def test_paused_collector_resumes_after_its_garbage_is_rewritten(make_address: Addresses) -> None:
-    """Another one has swept it meanwhile, and the content has come back."""
+    """Meanwhile, another collector deleted the garbage, and a writer uploads the same content again."""
 
     def prepare(world: World) -> None:
-        make(world)
+        make_snapshot(world)
         remove(world, "s1")
         collect_garbage(world.repository, world.now)
         world.now += 25 * HOUR
-        up_to(collector(world), "delete packs/")
+        run_until(collector(world), "delete packs/")
         collect_garbage(world.repository, world.now)
         collect_garbage(world.repository, world.now)
 
-    def sleeper(world: World) -> Actor:
+    def paused_collector(world: World) -> Actor:
         return next(actor for actor, _ in world.actors if actor.name == "collector")
 
-    race(make_address, prepare, writer, sleeper)
+    race(make_address, prepare, writer, paused_collector)
 
 
 def one_snapshot(world: World) -> None:
-    make(world)
+    make_snapshot(world)
 
 
 def remover(snapshot_id: str) -> Start:
@@ -357,8 +361,8 @@ def remover(snapshot_id: str) -> Start:
 @RACES
 def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
-        make(world, 2)
-        make(world, 2)
+        make_snapshot(world, 2)
+        make_snapshot(world, 2)
 
     race(make_address, prepare, remover("s1"), remover("s2"))
 
@@ -382,17 +386,17 @@ def test_race_of_restore_with_removal(make_address: Addresses) -> None:
 
 
 def test_late_publisher_reports_failure(make_address: Addresses) -> None:
-    world = World(make_address(), 7)
-    make(world)
+    world = World(make_address(), seed=7)
+    make_snapshot(world)
     world.writer(0)
     actor = latest(world)
-    up_to(actor, "put claims/")
+    run_until(actor, "put claims/")
     remove(world, "s1")
     for _ in range(2):
         world.now += 25 * HOUR
         collect_garbage(world.repository, world.now)
     world.now += 25 * HOUR
     collect_garbage(world.repository, world.now)
-    world.go_on(actor, 10_000)
+    world.go_on(actor, ALL_OPERATIONS)
     assert "s2" not in world.seen
     assert not list(world.repository.objects.list_objects(storage.PACKS))

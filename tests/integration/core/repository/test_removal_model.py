@@ -1,5 +1,7 @@
-"""Whatever writers, removers, collectors and readers do at the same time, wherever they die or stand still: each
-snapshot that is there is whole, what is pinned or the last of its policy is there, and in the end no garbage is left.
+"""Random interleavings of writers, removers, collectors and readers, which can crash or pause at any step.
+
+Every listed snapshot stays intact, pinned snapshots and the last snapshot of each policy survive, and all garbage
+is eventually removed.
 """
 
 from __future__ import annotations
@@ -36,4 +38,4 @@ def test_protected_snapshots_survive_and_garbage_is_removed(make_address: Callab
             raise
         deltas += len(world.seen_with_deltas)
         shutil.rmtree(address, ignore_errors=True)
-    assert deltas >= len(seeds) // 4, "the races must also be about the packs of bases"
+    assert deltas >= len(seeds) // 4, "the races must also cover packs that contain delta bases"

@@ -182,7 +182,7 @@ def test_repair_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> N
     assert run(["repository", "repair", one]) == DamagedObject.exit_code
     text = "".join(capsys.readouterr())
     assert "Needed by s1" in text
-    assert "name it with --from" in text
+    assert "specify it with --from" in text
     assert run(["repository", "repair", one, "--from", other]) == 0
     assert "1 object" in capsys.readouterr().out
     assert run(["repository", "check", one, "--read-data", "100%"]) == 0

@@ -218,14 +218,14 @@ def test_snapshot_inside_an_import_restores_after_it(source: ArchivedReplica) ->
     assert len(only_shop.open_database("shop").get_records([(9, 1), (9, 5)])) == 2
     with raises_error(reasons.database_not_at_point, match=f"`hidden` at log position {until}"):
         point.open_database("hidden")
-    with pytest.raises(InvalidRequest, match="from after it"):
+    with pytest.raises(InvalidRequest, match="taken after that position"):
         RecoveryPoint(source.repository, snapshot, until=ChangePosition(1))
 
 
 def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedReplica) -> None:
     """pingcap/tidb#61525: a repeated restore mishandled create, drop and rename."""
 
-    def note_state(proposed: Command) -> None:
+    def record_state(proposed: Command) -> None:
         states[source.replica.position] = describe_store(source.replica)
         if proposed.HasField("publish_recovered") and cluster.calls["publish_recovered"] == 1:
             raise InterruptedError
@@ -233,7 +233,7 @@ def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedRepl
     snapshot = source.back_up("s1")
     cluster = InProcessCluster(source.replica)
     states = dict[ChangePosition, dict[str, Any]]()
-    cluster.log.before_apply = note_state
+    cluster.log.before_apply = record_state
     before = source.apply_ok(write(entries.delete(6, 0)))
     with pytest.raises(InterruptedError):
         recover_whole(cluster, RecoveryPoint(source.repository, snapshot), replace=True)
@@ -272,7 +272,7 @@ def test_no_point_shows_a_discarded_merge(source: ArchivedReplica) -> None:
 
 
 @pytest.mark.long
-def test_largest_write_passes_the_archive(source: ArchivedReplica) -> None:
+def test_largest_write_is_archived_and_replayed(source: ArchivedReplica) -> None:
     """meteor/meteor#14763: an event above the size of a message caused an endless loop."""
     snapshot = source.back_up("s1")
     text = "x" * (BATCH_BYTES // 4 - 30)
@@ -282,7 +282,7 @@ def test_largest_write_passes_the_archive(source: ArchivedReplica) -> None:
 
 
 def archive_with_fault(source: ArchivedReplica, fault: Callable[[list[Change]], object]) -> ChangePosition:
-    """Archive the changes as a faulty node would send them. The files themselves are in order."""
+    """Archive the changes as a faulty node would send them. The files themselves are intact."""
     changes = source.replica.read_changes(source.end.position)
     until = source.replica.position
     fault(changes)
@@ -301,7 +301,7 @@ def archive_with_fault(source: ArchivedReplica, fault: Callable[[list[Change]], 
         lambda changes: setattr(changes[-1], "database_id", 77),
     ],
 )
-def test_changes_that_miss_the_checksums_are_refused(source: ArchivedReplica, tmp_path: Path, fault: Any) -> None:
+def test_changes_with_a_checksum_mismatch_are_refused(source: ArchivedReplica, tmp_path: Path, fault: Any) -> None:
     source.back_up("s1")
     source.apply_ok(*(write(entries.update(6, position, body("A", k="new"))) for position in (1, 2)))
     until = archive_with_fault(source, fault)
@@ -345,7 +345,7 @@ def test_proof_waits_for_the_archive_and_skips_a_gap(source: ArchivedReplica, mo
 
 
 @pytest.mark.long
-async def test_process_of_the_proof_returns_its_result_or_its_error(source: ArchivedReplica, tmp_path: Path) -> None:
+async def test_proof_process_returns_its_result_or_error(source: ArchivedReplica, tmp_path: Path) -> None:
     source.back_up("s1")
     source.back_up("s2")
     source.apply_ok(write(entries.delete(6, 0)))

@@ -18,6 +18,7 @@ from quiesce.errors import (
 )
 from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
+from quiesce_core.repository.keys.keys import create_repository, generate_key, summarise_keys
 from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -47,7 +48,7 @@ def test_a_missing_repository_leaves_no_directory(tmp_path: Path) -> None:
 
 def test_non_empty_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.odt").write_text("x")
-    with pytest.raises(RepositoryUnusable, match="holds other files"):
+    with pytest.raises(RepositoryUnusable, match="contains other files"):
         open_repository(tmp_path, create=True)
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.odt"]
 
@@ -60,7 +61,7 @@ def test_new_file_system_counts_as_empty(tmp_path: Path) -> None:
 @pytest.mark.parametrize("document", [{"format": "quiesce-repository", "version": 2}, {"format": "x", "version": 1}])
 def test_unknown_format_is_refused(tmp_path: Path, document: dict[str, object]) -> None:
     (tmp_path / "format.json").write_bytes(seal_json(document))
-    with pytest.raises(RepositoryUnusable, match="this software knows"):
+    with pytest.raises(RepositoryUnusable, match="this release supports only"):
         open_repository(tmp_path, create=True)
 
 
@@ -93,7 +94,7 @@ def test_a_snapshot_is_published_or_withdrawn_and_never_both(address: str) -> No
     assert repository.list_snapshots() == [other]
 
 
-def test_finding_snapshots(address: str) -> None:
+def test_snapshot_is_found_by_id_or_as_latest(address: str) -> None:
     store = build_sample_store(pages=1)
     first, _ = take_snapshot(store, open_repository(address, create=True), "zzz")
     store.put(1, 3, 0, b"new")
@@ -116,7 +117,7 @@ def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> 
     store.put(1, 3, 0, b"newer")
     take_snapshot(store, repository, "partial", cluster_id="abc1", databases=("world",))
     assert find_snapshot(repository, "latest") == newest
-    # The clock of its node was late; its log position says that it is newer.
+    # The clock of its node was behind, but its log position shows that it is newer.
     store.put(1, 3, 0, b"newest")
     late, _ = take_snapshot(store, repository, "late", cluster_id="abc1", publish=False)
     late = msgspec.structs.replace(late, started_ms=1)
@@ -169,7 +170,7 @@ def test_a_manifest_with_the_name_of_another_is_refused(address: str) -> None:
         repository.read_manifest("s2")
 
 
-def test_depths_find_damage_without_writing(tmp_path: Path) -> None:
+def test_check_finds_damage_according_to_its_depth_without_writing(tmp_path: Path) -> None:
     repository = open_repository(tmp_path, create=True)
     manifest = take_snapshot_with_delta(build_sample_store(), repository, "s1")
     name = storage.format_pack_name(manifest.packs[0].digest)
@@ -240,7 +241,7 @@ def test_a_segment_is_checked_against_its_own_digest_too(address: str) -> None:
     point = RecoveryPoint(repository, manifest)
     rows = point.table.rows
     assert compute_digest(next(point.read_segments([rows[1]])).raw) == rows[1].digest
-    with pytest.raises(DamagedObject, match="does not fit its digest"):
+    with pytest.raises(DamagedObject, match="does not match its digest"):
         next(point.read_segments([msgspec.structs.replace(rows[1], digest=rows[2].digest)]))
 
 
@@ -302,15 +303,29 @@ def test_drill_record_put_is_idempotent_and_conflict_is_refused(repository: Repo
         put_drill_record(repository, record(5_000, verified=False))
 
 
+def test_storing_a_drill_record_twice_keeps_the_last_key_test_time(tmp_path: Path) -> None:
+    """A retry writes a key test record with the same name, and must not delete it as outdated."""
+    key = generate_key()
+    create_repository(str(tmp_path), {"cluster": key}, now_ms=1)
+    repository = open_repository(tmp_path, key=key)
+    assert repository.encrypted
+    drill_record = record(ended_ms=5_000)
+
+    for _ in range(2):
+        put_drill_record(repository, drill_record)
+        [key_summary] = summarise_keys(repository.encrypted.inner)
+        assert key_summary.tested_ms == drill_record.ended_ms
+
+
 def test_damaged_drill_record_is_reported_and_previous_is_used(repository: Repository) -> None:
     put_drill_record(repository, record(5_000))
     put_drill_record(repository, record(6_000))
     latest = drill_files(repository)[-1]
     latest.write_bytes(latest.read_bytes().replace(b"c0ffee", b"decaf0"))
-    told: list[DamagedObject] = []
-    assert read_verified_times(repository, ["s1"], told.append) == {"s1": 5_000}
-    assert [error.fields["object"] for error in told] == [f"verified/s1/{latest.name}"]
+    damages: list[DamagedObject] = []
+    assert read_verified_times(repository, ["s1"], damages.append) == {"s1": 5_000}
+    assert [error.fields["object"] for error in damages] == [f"verified/s1/{latest.name}"]
     # Complete, but copied from another snapshot.
     latest.write_bytes(seal_json(record(6_000, snapshot_id="s2")))
-    assert read_verified_times(repository, ["s1"], told.append) == {"s1": 5_000}
-    assert len(told) == 2
+    assert read_verified_times(repository, ["s1"], damages.append) == {"s1": 5_000}
+    assert len(damages) == 2

@@ -87,7 +87,7 @@ def find_problem(store: ObjectStore) -> str:
     return wait.problem if wait else ""
 
 
-def test_transfers_may_take_longer_than_the_silence(bucket_server: BucketServer) -> None:
+def test_active_transfer_may_exceed_the_idle_timeout(bucket_server: BucketServer) -> None:
     with running_proxy(bucket_server.endpoint) as proxy:
         store = open_store(parse_repository_address(bucket_server.address(os.urandom(8).hex(), proxy.endpoint)))
         proxy.bytes_per_s = len(LARGE_DATA) / (2 * SILENCE_S)
@@ -115,7 +115,7 @@ def test_upload_whose_answer_is_lost_is_sent_once(store: ObjectStore, proxy: Pro
 
 
 @pytest.mark.parametrize("is_range", [False, True])
-def test_download_continues_where_it_was_cut(bucket_server: BucketServer, is_range: bool) -> None:
+def test_interrupted_download_resumes(bucket_server: BucketServer, is_range: bool) -> None:
     with running_proxy(bucket_server.endpoint) as proxy:
         store = open_store(parse_repository_address(bucket_server.address(os.urandom(8).hex(), proxy.endpoint)))
         store.put_if_absent(NAME, DATA)
@@ -140,7 +140,7 @@ def test_download_never_joins_two_versions_of_an_object(
         assert store.get(NAME, len(DATA)) == replacement
 
 
-def test_long_listing_continues_where_it_was_cut(store: ObjectStore, proxy: Proxy, s3: S3Server, address: str) -> None:
+def test_interrupted_listing_resumes(store: ObjectStore, proxy: Proxy, s3: S3Server, address: str) -> None:
     direct = open_store(parse_repository_address(address.replace(proxy.endpoint, s3.endpoint)))
     names = [f"pins/{number:04}" for number in range(1_010)]
     with ThreadPoolExecutor(4) as pool:
@@ -192,7 +192,7 @@ def test_long_outage_names_the_bucket(
 def test_cleanup_in_another_repository_does_not_wait_for_a_second_outage(
     store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A copy removes its note from the target after it has given up on the source, and both may share one uplink."""
+    """A copy removes its writer lease from the target after giving up on the source, and both may share one uplink."""
     store.put_if_absent(NAME, b"x")
     pauses_s: list[float] = []
     monkeypatch.setattr(retries, "sleep", pauses_s.append)
@@ -204,7 +204,7 @@ def test_cleanup_in_another_repository_does_not_wait_for_a_second_outage(
     assert sum(pauses_s) < 1
 
 
-def test_uploads_that_hang_are_named(store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_upload_is_reported(store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     set_store_timeouts(monkeypatch, outage_s=1)
     with ThreadPoolExecutor(1) as pool, proxy.failing(Fault.HANG, "PUT"):
         upload = pool.submit(store.put_if_absent, NAME, b"x")
@@ -263,7 +263,7 @@ def test_slow_link_gets_fewer_uploads_at_a_time(
     assert parallel - 1 <= proxy.peak_requests <= parallel + 1
 
 
-def test_command_says_what_it_waits_for_and_ends_on_ctrl_c(address: str, proxy: Proxy) -> None:
+def test_command_reports_the_outage_and_exits_on_ctrl_c(address: str, proxy: Proxy) -> None:
     open_repository(address, create=True)
     command = [sys.executable, "-m", "quiesce_cli", "snapshots", "--repository", address]
     with (
@@ -273,6 +273,6 @@ def test_command_says_what_it_waits_for_and_ends_on_ctrl_c(address: str, proxy: 
         assert process.stderr is not None
         message = process.stderr.readline()
         process.send_signal(signal.SIGINT)
-        assert process.wait(60) == 130
+        assert process.wait(60) == 128 + signal.SIGINT
     assert message.startswith(f"Waiting for repository {address}")
     assert "503 SlowDown" in message

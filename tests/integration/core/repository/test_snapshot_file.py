@@ -119,16 +119,16 @@ def test_objects_of_a_file_are_a_repository(point: RecoveryPoint, tmp_path: Path
 
 
 def damage(data: bytes) -> Iterator[bytes]:
-    for place in sample(range(len(data)), 23):
-        yield data[:place]
-        yield data[:place] + bytes((data[place] ^ 1 << place % 8,)) + data[place + 1 :]
-        yield data[:place] + data[place + 1 :]
+    for offset in sample(range(len(data)), 23):
+        yield data[:offset]
+        yield data[:offset] + bytes((data[offset] ^ 1 << offset % 8,)) + data[offset + 1 :]
+        yield data[:offset] + data[offset + 1 :]
     yield data + b"\0"
     yield data + data
 
 
 @BOTH_KINDS
-def test_each_cut_and_each_changed_byte_is_reported(point: RecoveryPoint, tmp_path: Path, passphrase: str) -> None:
+def test_any_truncation_or_changed_byte_is_reported(point: RecoveryPoint, tmp_path: Path, passphrase: str) -> None:
     path = tmp_path / "file"
     save(point, path, passphrase)
     original = path.read_bytes()
@@ -150,15 +150,15 @@ def test_random_access_to_a_damaged_file_is_right_or_refused(
     expected = read_everything(point)
 
     @given(st.integers(0, len(original)), st.integers(0, 8), st.binary(max_size=8))
-    def check(place: int, removed: int, inserted: bytes) -> None:
-        path.write_bytes(original[:place] + inserted + original[place + removed :])
+    def check(offset: int, removed: int, inserted: bytes) -> None:
+        path.write_bytes(original[:offset] + inserted + original[offset + removed :])
         with contextlib.suppress(QuiesceError):
             assert read_everything(open_snapshot_file(path, passphrase, check_packs=False)) == expected
 
     check()
 
 
-def test_passphrase_must_fit_the_file(point: RecoveryPoint, tmp_path: Path) -> None:
+def test_missing_wrong_or_unexpected_passphrase_is_refused(point: RecoveryPoint, tmp_path: Path) -> None:
     save(point, tmp_path / "encrypted", PASSPHRASE)
     save(point, tmp_path / "plain")
     for passphrase, reason in (("", "no passphrase"), ("x", "wrong"), (keys.generate_key(), "wrong")):
@@ -199,7 +199,7 @@ def test_failed_save_leaves_no_file_and_keeps_the_old_one(point: RecoveryPoint, 
     assert {file: file.read_bytes() for file in directory.iterdir()} == {path: saved}
 
 
-def test_other_files_get_their_remedy(tmp_path: Path) -> None:
+def test_other_file_types_are_refused_with_a_remedy(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "backup.zip", "w") as archive:
         archive.writestr("database.ocf", b"")
     with raises_error(reasons.orient_db_backup_file, match="EXPORT DATABASE"):

@@ -1,4 +1,4 @@
-"""What every kind of store promises: a directory, MinIO, Azurite and fake-gcs-server."""
+"""The contract that every object store must satisfy: a directory, MinIO, Azurite and fake-gcs-server."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_an_object_can_be_read_in_whole_and_in_part(any_store: ObjectStore) -> N
     assert any_store.get_size("a/b/c") == 5
     assert [(found.name, found.size) for found in any_store.list_objects("a")] == [("a/b/c", 5)]
     assert list(any_store.list_objects("x")) == []
-    with pytest.raises(DamagedObject, match="more than"):
+    with pytest.raises(DamagedObject, match="bytes long, but the limit is"):
         any_store.get("a/b/c", 4)
 
 
@@ -95,7 +95,7 @@ def test_one_of_many_writers_creates_an_object(any_store: ObjectStore) -> None:
     assert any_store.get("a/b") == b"%d" % created.index(True)
 
 
-def test_a_missing_object(any_store: ObjectStore) -> None:
+def test_deleted_object_is_not_found_and_can_be_recreated(any_store: ObjectStore) -> None:
     any_store.put_if_absent("a", b"x")
     any_store.delete("a")
     any_store.delete("a")
@@ -205,7 +205,9 @@ def test_missing_bucket_is_not_an_empty_repository(bucket_server: BucketServer) 
     assert_all_operations_fail(bucket_server.address("x", bucket="missing"), "no such bucket")
 
 
-def test_wrong_credentials_are_named(bucket_server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_authentication_error_names_the_credential_source(
+    bucket_server: BucketServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     variables = ("AWS_SECRET_ACCESS_KEY", "AZURE_STORAGE_KEY", "GOOGLE_BEARER_TOKEN")
     for variable in variables:
         monkeypatch.setenv(variable, WRONG_KEY)
@@ -213,7 +215,7 @@ def test_wrong_credentials_are_named(bucket_server: BucketServer, monkeypatch: p
 
 
 def test_unreachable_server_is_reported(bucket_server: BucketServer) -> None:
-    assert_all_operations_fail(bucket_server.address("x", "http://127.0.0.1:1"), r"not answer \(Connection refused\)")
+    assert_all_operations_fail(bucket_server.address("x", "http://127.0.0.1:1"), r"not respond \(Connection refused\)")
 
 
 def test_hanging_server_times_out(bucket_server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,7 +227,7 @@ def test_hanging_server_times_out(bucket_server: BucketServer, monkeypatch: pyte
         bucket_server.send_signal(signal.SIGCONT)
 
 
-def test_server_that_overwrites_gets_no_repository(store: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_without_conditional_writes_is_refused(store: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the refusal left a format file, the next backup would use the server."""
     # A proxy cannot drop the condition, because it is signed.
     put = obstore.put

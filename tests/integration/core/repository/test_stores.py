@@ -1,9 +1,10 @@
-"""How a directory keeps the promises of test_store_contract.py."""
+"""How a directory implements the contract in test_store_contract.py."""
 
 from __future__ import annotations
 
 import errno
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -80,7 +81,7 @@ def test_a_step_that_fails_leaves_no_object(
     with pytest.raises(error, match=os.strerror(code)):
         store.put_if_absent("a/object", b"data")
     monkeypatch.undo()
-    # After the name is given only the directory's own fsync is missing: there whole, and put again without harm.
+    # If only the directory fsync fails, the object is already linked and intact, and a retry is harmless.
     assert files(store.root) == (["a/before", "a/object"] if step == SYNC_DIRECTORY else ["a/before"])
     store.put_if_absent("a/object", b"data")
     assert store.get("a/object") == b"data"
@@ -93,7 +94,7 @@ def test_crash_before_rename_leaves_no_object(store: DirectoryStore) -> None:
         "DirectoryStore(Path(sys.argv[1])).put_if_absent('a/object', b'data')"
     )
     died = subprocess.run([sys.executable, "-c", script, str(store.root)], check=False)
-    assert died.returncode == -9
+    assert died.returncode == -signal.SIGKILL
     assert list(store.list_objects("a")) == []
     (part,) = files(store.root)
     now = (store.root / part).stat().st_mtime
@@ -111,7 +112,7 @@ def test_file_instead_of_directory_is_refused(tmp_path: Path) -> None:
         open_repository(tmp_path / "file", create=True)
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="permissions do not bind root")
+@pytest.mark.skipif(os.geteuid() == 0, reason="permissions do not apply to root")
 def test_read_only_directory_is_refused(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     with pytest.raises(RepositoryUnusable, match="Permission denied"):
@@ -129,7 +130,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(mounted)], check=True)
 
 
-def test_a_full_disk(small_disk: Path) -> None:
+def test_full_disk_is_reported_and_leaves_no_partial_object(small_disk: Path) -> None:
     repository = open_repository(small_disk, create=True)
     with pytest.raises(RepositoryFull, match="No space left"):
         repository.objects.put_if_absent("packs/ab/object", bytes(2 << 20))

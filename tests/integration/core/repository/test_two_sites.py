@@ -40,19 +40,19 @@ def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed:
     create_repository(str(tmp_path / "second"), {"cluster": key}, 1)
     create_repository(str(tmp_path / "first"), {}, 1, compression="lz4")
     sites = [open_repository(tmp_path / "first"), open_repository(tmp_path / "second", key=key)]
-    right: dict[str, Bodies] = {}
+    expected_records: dict[str, Bodies] = {}
     for number in range(SNAPSHOTS):
         change(store, random)
         snapshot_id = f"s{number:03}"
         now_ms = now_ms + DAY_MS
         take_snapshot(store, sites[0], snapshot_id)
-        right[snapshot_id] = read_live_records(store)
+        expected_records[snapshot_id] = read_live_records(store)
         site, other = random.sample(sites, 2)
-        there = [manifest.snapshot_id for manifest in site.list_snapshots()]
-        for one in random.sample(there, min(len(there), 2)):
-            copy_snapshot(site, other, site.read_manifest(one), lambda _done, _total: None)
-        for one in random.sample(there, max(0, len(there) - random.randrange(5, 30))):
-            remove_snapshot(site, one, lambda _: None, now_ms=now_ms)
+        snapshot_ids = [manifest.snapshot_id for manifest in site.list_snapshots()]
+        for chosen_id in random.sample(snapshot_ids, min(len(snapshot_ids), 2)):
+            copy_snapshot(site, other, site.read_manifest(chosen_id), lambda _done, _total: None)
+        for chosen_id in random.sample(snapshot_ids, max(0, len(snapshot_ids) - random.randrange(5, 30))):
+            remove_snapshot(site, chosen_id, lambda _: None, now_ms=now_ms)
         if number % 4 == 0:
             collect_garbage(site, now_ms)
         if number % 10 == 9:
@@ -67,7 +67,7 @@ def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed:
         assert len(manifests) > 3
         assert any(manifest.totals.delta_pages for manifest in manifests)
         for manifest in manifests:
-            assert read_snapshot_records(site, manifest.snapshot_id) == right[manifest.snapshot_id]
+            assert read_snapshot_records(site, manifest.snapshot_id) == expected_records[manifest.snapshot_id]
         report = report_damage(site, 1, now_ms)
         assert (report.garbage_bytes, report.damages) == (0, [])
         # Parts of packs that are in use: docs/guide/retention.md, "Free space in the repository".

@@ -1,4 +1,4 @@
-"""One object that the storage refuses to delete stops no upkeep, and repeated attempts leave no pile of notes."""
+"""An undeletable object does not stop maintenance, and repeated attempts do not accumulate markers."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_collection_continues_past_an_old_list_that_cannot_be_deleted(
     assert list_names(repository, storage.PACKS) == []
 
 
-def test_storage_that_deletes_nothing_gets_no_pile_of_notes(repository: Repository, immutable: set[str]) -> None:
+def test_markers_do_not_accumulate_if_all_deletions_fail(repository: Repository, immutable: set[str]) -> None:
     take_snapshot(build_sample_store(pages=1), repository, "s0")
     immutable.update((".json", ".pack", ".manifest"))
 
@@ -109,5 +109,5 @@ def test_command_reports_the_failure_and_explains_its_decisions(
     printed = capsys.readouterr()
     assert not printed.out
     assert "could not be deleted" in printed.err
-    assert "garbage is selected" in printed.err
+    assert "garbage selected" in printed.err
     assert list_names(repository, storage.PACKS) == PACK_NAMES[:1]

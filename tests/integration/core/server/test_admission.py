@@ -95,7 +95,7 @@ class ServerFixture:
         await self.server.stop(0)
 
     def reluctant_channel(self) -> grpc.aio.Channel:
-        """A channel that lets nothing come but what is asked for; others take megabytes ahead where that is fast."""
+        """Return a channel with a small, fixed receive window. A default channel may read megabytes ahead."""
         options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
         return grpc.aio.insecure_channel(f"127.0.0.1:{self.port}", options=options)
 
@@ -198,7 +198,7 @@ async def test_refused_call_ends_before_its_request_arrives() -> None:
 
     async with ServerFixture(admit={"/quiesce.v1.Records/Get": admit}) as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
-        # It never comes.
+        # The request message is never sent.
         assert isinstance(await refusal(send()), NotLeader)
         assert not served.records.entered
         [message] = [message async for message in served.stub.Scan(records_pb2.ScanRequest(limit=7))]
@@ -224,7 +224,7 @@ async def test_late_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> Non
         slow = [send() for _ in range(5)]
         await async_until(lambda: sum(call.done() for call in slow) >= 3)
         assert [type(await refusal(call)) for call in slow if call.done()] == [ServerOverloaded] * 3
-        # Small ones pass by them.
+        # They do not block small requests.
         assert (await served.stub.Get(get())).index == 0
         assert served.reader.late.used == 2
         for call in slow:
@@ -244,7 +244,7 @@ async def test_concurrent_reads_are_limited_by_receive_slots(monkeypatch: pytest
         await async_until(lambda: served.intake.calls.used == 3)
         await asyncio.sleep(0.05)
         assert not served.records.entered
-        # The slow ones leave their places, and it has its turn.
+        # The small request proceeds once the slow calls lose their slots.
         assert (await small).index == 5
         assert [type(await refusal(call)) for call in slow] == [ServerOverloaded] * 2
         await served.empty()
@@ -267,7 +267,7 @@ async def test_stalled_connection_does_not_block_others(monkeypatch: pytest.Monk
         silent = [send() for _ in range(200)]
         await async_until(lambda: served.intake.calls.used + served.reader.late.refusals.total() >= 200)
         stub = records_pb2_grpc.RecordsStub(other)
-        # The first waits until the silent connection is known; the time of 200 such requests would be 25 s.
+        # Only the first call waits, until the stall is detected. Waiting for all 200 requests would take 25 s.
         async with asyncio.timeout(10):
             for _ in range(50):
                 await stub.Get(get())
@@ -417,7 +417,7 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(admission, "IN_FLIGHT_RESPONSES_BYTES", 24 * MIB)
     async with ServerFixture(max_calls=100) as served, served.reluctant_channel() as channel:
         served.records.answer_bytes = 8 * MIB
-        # Streams are read when one asks, so these answers stay with the server.
+        # Streams are read on demand, so these responses stay buffered on the server.
         stream: Any = channel.unary_stream(
             "/quiesce.v1.Records/Get", request_serializer=records_pb2.GetRequest.SerializeToString
         )
@@ -427,7 +427,7 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
             await async_until(lambda: served.server.pools.response_bytes.used > (8 * ahead + 7) * MIB)  # noqa: B023 - awaited here
         for _ in range(4):
             assert isinstance(await refusal(stream(get()).read()), ServerOverloaded)
-        # Small answers pass, and the others leave when they are taken.
+        # Small responses still succeed, and the large ones are released when the client reads them.
         served.records.answer_bytes = 10
         await served.stub.Get(get())
         for call in waiting:
@@ -488,7 +488,7 @@ async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.Mon
             while await call.read() is not grpc.aio.EOF:
                 pass
 
-        # Not an error that promises that nothing was applied: the stream may carry the answers to writes.
+        # The error must not claim that nothing was applied, because the stream may carry responses to writes.
         assert isinstance(await refusal(read_all()), DeadlineExceeded)
 
 

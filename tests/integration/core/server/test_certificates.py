@@ -90,7 +90,7 @@ def test_interrupted_rotation_cannot_be_finished_with_the_old_key(certificates: 
 
 def test_the_old_authority_stays_until_all_certificates_are_replaced(certificates: Path) -> None:
     add_authority(certificates)
-    with pytest.raises(InvalidRequest, match="finish that rotation first"):
+    with pytest.raises(InvalidRequest, match="Finish the current rotation first"):
         add_authority(certificates)
     with pytest.raises(InvalidRequest, match="node-2"):
         remove_old_authority(certificates)
@@ -101,7 +101,7 @@ def test_the_old_authority_stays_until_all_certificates_are_replaced(certificate
     assert signed_tokens.verify_token(token, (certificates / "ca.crt").read_bytes())[0] == "node-2"
 
 
-@pytest.mark.parametrize("reason", ["", "expired", "another authority"])
+@pytest.mark.parametrize("reason", ["", "expired", "untrusted authority"])
 def test_daemon_logs_invalid_own_certificate_at_start(
     certificates: Path, monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:

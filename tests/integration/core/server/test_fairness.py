@@ -132,7 +132,7 @@ def test_class_follows_from_the_rights(user: User, expected: CallerClass) -> Non
     assert Caller.from_user(user).principal.caller_class == expected
 
 
-async def test_user_and_stranger_leave_room_for_all_others(endless: EndlessServer) -> None:
+async def test_flooding_callers_leave_slots_for_other_callers(endless: EndlessServer) -> None:
     calls = endless.pools["calls"]
     flood = [endless.call(WATCH) for _ in range(40)]
     await async_until(lambda: calls.refusals[STRANGER] == 37)
@@ -154,7 +154,7 @@ async def test_watch_of_a_load_balancer_outlasts_a_flood_on_another_connection(e
     assert await watch.read()
 
 
-async def test_unknown_tokens_count_as_strangers(endless: EndlessServer) -> None:
+async def test_unknown_tokens_count_as_unauthenticated(endless: EndlessServer) -> None:
     checks = endless.pools["token_checks"]
     _flood = [endless.call(GET, "made-up") for _ in range(20)]
     await async_until(lambda: checks.refusals[STRANGER] == 14)
@@ -178,9 +178,9 @@ async def test_missing_requests_of_one_user_do_not_delay_another(monkeypatch: py
         assert not endless.pools["receive_slots"].refusals
 
 
-async def test_request_of_a_stranger_has_a_short_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthenticated_request_has_a_short_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receiving, "LATE_AFTER_S", 0.01)
-    monkeypatch.setattr(receiving, "STRANGER_REQUEST_S", 0.01)
+    monkeypatch.setattr(receiving, "UNAUTHENTICATED_REQUEST_S", 0.01)
     monkeypatch.setattr(receiving, "RECEIVE_TIMEOUT_S", 600)
     async with EndlessServer() as endless:
         begin: Any = endless.channel.stream_stream(CHECK)

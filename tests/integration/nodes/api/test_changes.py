@@ -1,4 +1,4 @@
-"""Watch from the client to the store, through gRPC, and the plan for trimming. The log is applied by hand."""
+"""Watches over gRPC against a real store, and change log trimming. The tests apply the Raft log themselves."""
 
 import asyncio
 import contextlib
@@ -179,7 +179,7 @@ async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, cli
     events = client.database("people").watch(after=token_of(replica), progress=True)
     seen = []
     for pair in ("ab", "cd"):
-        # Each of these writes fills an answer, so an answer ends in the middle of a log entry.
+        # Each of these writes fills a response, so a response ends in the middle of a log entry.
         replica.apply_ok(*(write(create("Person", name=name, text="x" * 600_000)) for name in pair), new_database(pair))
         while not seen or not seen[-1].is_progress or seen[-1].token != token_of(replica):
             seen += await take(events, 1)
@@ -197,7 +197,7 @@ async def test_resume_before_at_and_after_the_trimmed_position(replica: LoggingR
     created, deleted = (WatchToken(CLUSTER_ID, ChangePosition(replica.position.log_index, n)) for n in (0, 1))
     replica.apply_ok(trim(deleted.position), write(create("Person", name="later")))
     people = client.database("people")
-    with pytest.raises(ChangesTrimmed, match=f"after {deleted.position}"):
+    with pytest.raises(ChangesTrimmed, match=f"after position {deleted.position}"):
         await take(people.watch(after=created), 1)
     last, later = await take(people.watch(after=deleted), 2)
     assert names_in([last, later]) == ["last", "later"]
@@ -213,7 +213,7 @@ async def test_watch_survives_a_drain_and_moves_to_a_node_that_is_behind(
     replica.apply_ok(write(create("Person", name="a")))
     assert names_in(await take(events, 1)) == ["a"]
     assert nodes[1].replica.position < replica.position
-    # The first node now learns of nothing more.
+    # From now on, the first node receives no more entries.
     nodes[0].is_cut_off = True
     nodes[1].is_cut_off = False
     nodes[1].leader = nodes[1].replica
@@ -274,7 +274,7 @@ async def test_only_the_archiver_sees_an_import_before_its_publication(
         assert list((await anext(responses)).changes) == replica.read_changes(start.position)
 
 
-async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: DaemonClient) -> None:
+async def test_invalid_watch_requests_get_typed_errors(replica: LoggingReplica, client: DaemonClient) -> None:
     cases = [
         (WrongCluster, "people", WatchToken("other", replica.position)),
         (InvalidRequest, "people", WatchToken(CLUSTER_ID, ChangePosition(1 << 40))),
@@ -357,7 +357,7 @@ def test_limit_holds_and_spares_unarchived_changes_if_it_can(replica: LoggingRep
 
 
 class TrimmingLeader:
-    """Stands for the consensus and the proposer of a leader."""
+    """A fake for the leader's consensus and proposer."""
 
     is_leader = True
 
@@ -378,7 +378,7 @@ class TrimmingLeader:
 
 
 @in_virtual_time
-async def test_leader_follows_the_smallest_disk_and_frees_a_full_one(
+async def test_leader_trims_to_the_smallest_limit_and_when_the_disk_is_full(
     replica: LoggingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))

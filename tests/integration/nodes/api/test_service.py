@@ -1,4 +1,4 @@
-"""The edge of a node: the passage of calls, scans, the worker's supervision, a node in waiting."""
+"""The node's API layer: call admission, scans, streaming, and a node that is waiting for a restore."""
 
 import asyncio
 import threading
@@ -84,7 +84,7 @@ def test_call_timeout_is_callers_deadline_up_to_limit():
 async def test_read_that_hits_damage_is_redirected_and_reports_it(error):
     told = []
     calls, gate = make_calls(on_damage=told.append)
-    with pytest.raises(OutOfService, match=r"disk error: .*Ask a:1, c:3"):
+    with pytest.raises(OutOfService, match=r"disk error: .*Send the request to a:1, c:3"):
         async with calls.admit_read(FakeContext()):
             raise error
     assert told == [error]
@@ -171,7 +171,7 @@ async def test_errors_of_a_read_pass_through():
 
 
 class FakeView:
-    """Clusters of records by size of body."""
+    """A fake view. `clusters` maps each record cluster id to the body sizes of its records."""
 
     index = 42
 

@@ -1,4 +1,4 @@
-"""The program in the guide keeps a right copy through random changes of records, schema and database.
+"""The program in the guide keeps an accurate copy through random changes of records, schema and database.
 
 The model is the content of the store after each log entry, read without the change log.
 """
@@ -137,7 +137,7 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
     return [entries.write(rng.choice(operations))]
 
 
-def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path) -> None:
+def test_guide_example_keeps_an_accurate_copy(tmp_path: Path) -> None:
     follow = load_watch_example()
     rng = random.Random(1)
     applied_kinds = Counter[str | None]()

@@ -56,7 +56,7 @@ class Node:
         self.compactor.adjust_ballast()
 
     def has_junk(self) -> bool:
-        """Let the compactor work once. Return whether the files still have the dropped data."""
+        """Run the compactor once. Return whether the files still contain the dropped data."""
         self.compactor.reclaim_space()
         paths = [*self.data.path.rglob("*.sst"), *self.data.store.rglob("*.log")]
         return sum(path.stat().st_size for path in paths) > MEBIBYTE
@@ -101,7 +101,7 @@ def test_trim_frees_the_space_of_changes(node: Node, restart: bool, turn_off: bo
     assert node.compactor.dropped_bytes == 0
 
 
-def test_older_view_is_named_until_it_ends(node: Node) -> None:
+def test_view_that_pins_dropped_data_is_reported(node: Node) -> None:
     with node.store.open_view() as view:
         node.scans[Mock(peer="10.0.0.5:4711")] = time.monotonic() - 60
         assert not node.compactor.find_holding_reads()
@@ -115,7 +115,7 @@ def test_older_view_is_named_until_it_ends(node: Node) -> None:
     assert not node.compactor.find_holding_reads()
 
 
-def test_older_checkpoint_is_named_until_it_is_removed(node: Node) -> None:
+def test_checkpoint_that_pins_dropped_data_is_reported(node: Node) -> None:
     node.replica.state.checkpoints.create(node.store, 7)
     assert node.has_junk()
     assert not node.compactor.find_holding_checkpoints()
@@ -156,7 +156,7 @@ def test_failed_compaction_is_repeated(node: Node) -> None:
     assert not node.has_junk()
 
 
-def test_drop_that_does_not_fit_takes_the_ballast(node: Node) -> None:
+def test_ballast_is_released_to_compact_dropped_data(node: Node) -> None:
     node.set_free_bytes(10 * RESERVE)
     node.set_free_bytes(node.watermark.floor)
     assert node.data.ballast.stat().st_blocks

@@ -28,7 +28,7 @@ from tests.support.nodes.entries import (
 
 
 class Leader(Replica):
-    """Stands for consensus and proposer. `fault` is called for each step with entries, before it is applied."""
+    """A fake consensus and proposer. `fault` is called for each step with entries, before it is applied."""
 
     is_leader = True
 
@@ -70,7 +70,7 @@ def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Leader]:
 
 
 async def test_failed_build_does_not_stop_the_next_one(leader: Leader) -> None:
-    # A killed node has left this.
+    # Left over from a killed node.
     (leader.directory / "index-build" / "checkpoint").mkdir(parents=True)
     leader.apply_ok(alter_in_steps(new_index("A", "same"), new_index("A", "other")))
     await leader.build()

@@ -1,4 +1,4 @@
-"""Whether a new node may begin, by what a member says of the cluster, and what it leaves on the disk."""
+"""Joining a cluster: when the member list allows a new node to start, and what the node writes to disk."""
 
 from __future__ import annotations
 
@@ -81,14 +81,14 @@ def test_node_waits_until_leader_lists_it(tmp_path):
         (
             build_member_list(member(4, "d:4", match_index=0)),
             reasons.directory_lost,
-            "has no data of node 4",
+            "contains no data for node 4",
         ),
-        (build_member_list(learner(match=7)), reasons.directory_lost, "has no data of node 4"),
-        # Not even if it was not added yet: it would receive a store that it must not use.
+        (build_member_list(learner(match=7)), reasons.directory_lost, "contains no data for node 4"),
+        # Refused even before it is added, because it would receive a store that it must not use.
         (
             build_member_list(level=node_pb2.ClusterLevel(level=99, version="9.9")),
             reasons.node_below_level,
-            r"level 99.* version 9\.9",
+            r"level .* is 99,.* version 9\.9",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""Changes of users in the archive: what a restore makes of them, also after they have passed a plain repository."""
+"""Restoring user changes from the archive, including changes that passed through an unencrypted repository."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def test_repair_from_a_plain_copy_leaves_out_the_affected_users(
     assert not repair_repository(source.repository, plain.repository, 1, 1).remaining_damages
     accounts, [warning] = restore(source.repository, capsys)
     assert accounts == {name: get_accounts(source)[name] for name in ("unchanged", "twice")}
-    assert "left out: once." in warning
+    assert "could not be restored: once." in warning
 
 
 def test_forged_frame_creates_no_user(source: ArchivedReplica, plain: Archive, capsys: Capture) -> None:
@@ -187,7 +187,7 @@ def test_forged_frame_creates_no_user(source: ArchivedReplica, plain: Archive, c
     copy_archive(plain, source.archive)
     accounts, [warning] = restore(source.repository, capsys)
     assert "intruder" not in accounts
-    assert "left out: intruder." in warning
+    assert "could not be restored: intruder." in warning
 
 
 @pytest.mark.parametrize(("plain_part", "names"), [("changes", ["unchanged"]), ("snapshot", [])])

@@ -183,7 +183,7 @@ BLOB = RecordKind.RECORD_KIND_BLOB
 
 
 def load_documents(path: Path, bodies: list[bytes]) -> Path:
-    """A store with one database of one cluster, in which these are."""
+    """Build a store that contains the given records in a single database and record cluster."""
     loader = StoreLoader(path)
     database = Database(
         id=3,
@@ -242,8 +242,8 @@ def test_superclasses_come_first_whatever_the_order() -> None:
 
 
 FLIPS = int(os.environ.get("FLIPS", "24"))
-# Empty, or about nothing: who holds it has locked it.
-MEANS_NOTHING = ("lock",)
+# Files whose content is irrelevant, such as lock files.
+IGNORED_FILES = ("lock",)
 
 
 @pytest.fixture(scope="module")
@@ -266,7 +266,7 @@ def files(directory: Path) -> list[Path]:
     return [
         path
         for path in found
-        if path.name not in MEANS_NOTHING
+        if path.name not in IGNORED_FILES
         and not (
             path.parts[0] in ("store", "checkpoints") and len(path.parts) > 2 and NON_DATA_FILES.fullmatch(path.name)
         )

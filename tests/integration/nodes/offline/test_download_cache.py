@@ -1,4 +1,4 @@
-"""The downloads that a restore keeps: they equal the repository's bytes, and give way to the store."""
+"""The restore's download cache returns the repository's bytes, and is evicted when the store needs the space."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_replaced_change_file_is_downloaded_again(repository: Repository, tmp_pa
     assert len(list(tmp_path.glob("downloads/*/*"))) == 2
 
 
-def test_downloads_give_way_on_a_full_disk(
+def test_cache_is_evicted_on_a_full_disk(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository.objects.put_if_absent(PACK, b"content")

@@ -373,7 +373,7 @@ def test_policies_and_known_repositories_are_restored(tmp_path: Path, capsys: py
     repository.publish_manifest(msgspec.structs.replace(manifest, policies=policies, repositories=known))
     words = ["restore", "latest", f"--repository={tmp_path / 'repository'}", f"--data={tmp_path / 'new'}"]
     assert run(words) == 0
-    assert "Policies restored, and paused: nightly, weekly." in capsys.readouterr().out
+    assert "Policies restored (paused): nightly, weekly." in capsys.readouterr().out
     store = Store(tmp_path / "new" / "node-2" / "store")
     with store.open_view() as view:
         [system] = [database for database in view.list_databases() if database.name == "system"]
@@ -385,7 +385,7 @@ def test_policies_and_known_repositories_are_restored(tmp_path: Path, capsys: py
     store.close()
     assert json.loads(remembered.body)["location"] == "/backups"
     assert [json.loads(record.body)["name"] for record in records] == ["nightly", "weekly"]
-    # Nothing of it is part of the content, and the directory is in order.
+    # The `system` database does not affect the content id, and the directory passes the check.
     assert run(["nodes", "check", str(tmp_path / "new" / "node-2")]) == 0
 
 
@@ -393,7 +393,7 @@ def test_old_snapshot_reports_missing_policies(
     repository: Repository, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["restore", "s1", f"--repository={repository.location}", f"--data={tmp_path / 'new'}"]) == 0
-    assert "does not contain the policies" in capsys.readouterr().out
+    assert "does not contain the old cluster's backup policies" in capsys.readouterr().out
 
 
 def load_into_memory(root: Path, progress: list[RestoreProgress] | None = None) -> MemoryStore:
@@ -406,7 +406,10 @@ def load_into_memory(root: Path, progress: list[RestoreProgress] | None = None) 
             kept.CopyFrom(report)
             progress.append(kept)
 
-    SnapshotLoad(partial(RecoveryPoint, repository, find_snapshot(repository, "latest")), tell).run(store)
+    point = RecoveryPoint(repository, find_snapshot(repository, "latest"))
+    load = SnapshotLoad(point, RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD), tell)
+    load.merge_changes()
+    load.run(store)
     return store
 
 

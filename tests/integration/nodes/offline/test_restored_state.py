@@ -1,4 +1,4 @@
-"""State beside the records: what a snapshot has of it, and what a restore leaves out."""
+"""State other than records: which parts a snapshot contains, and which parts a restore excludes."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     index.create_index.nulls_ignored = True
     people.apply_ok(alter(index))
     people.write(create("A", name="a"), create("A", name="b"))
-    # No write is accepted that does this. An older version with other rules for keys can leave such records.
+    # No accepted write can cause this, but an older version with different key rules can leave such records.
     engine = people.state.store.engine
     batch = engine.create_batch()
     record = keys.RECORD_HEADER.pack(1, entries.DOCUMENT) + body("A", name=value)
@@ -270,5 +270,5 @@ def test_an_unknown_exclusion_is_refused(
     people: Replica, repository: Repository, tmp_path: Path, exclusions: RestoreExclusions
 ) -> None:
     back_up(people, repository, "s1")
-    with pytest.raises(InvalidRequest, match="x` to leave out"):
+    with pytest.raises(InvalidRequest, match="x` to exclude"):
         restore_replica(tmp_path / "new", repository, "s1", exclusions)

@@ -143,7 +143,7 @@ def test_only_an_encrypted_copy_keeps_the_users(
     assert [account.user.name for account in read_user_table(second, second.read_manifest("s1"))] == ["web"]
 
 
-def test_a_forged_plain_manifest_attracts_no_users(replica: Replica, encrypted: Repository, plain: Repository) -> None:
+def test_forged_plain_manifest_does_not_leak_users(replica: Replica, encrypted: Repository, plain: Repository) -> None:
     manifest = back_up(replica, encrypted, "s1")
     copy_first_snapshot(encrypted, plain)
     plain.objects.replace(storage.format_manifest_name("s1"), encode_manifest(manifest))
@@ -267,5 +267,5 @@ def test_all_nodes_load_the_users_or_none(
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_staging_must_not_trust_an_authority_of_production(production: Manifest, is_configured: bool) -> None:
     statuses = [NodeStatus(staging=is_configured), NodeStatus(node_id=2, authority_fingerprints=["own", "old"])]
-    with raises_error(reasons.staging_shares_authority, match="Node 2"):
+    with raises_error(reasons.staging_shares_authority, match="node 2"):
         plan_restore(RestoreSnapshotRequest(staging=not is_configured), production, statuses)

@@ -133,7 +133,7 @@ def test_a_survivor_that_never_applied_anything(tmp_path: Path) -> None:
 
 
 def test_store_ahead_of_its_log_takes_precedence(tmp_path: Path) -> None:
-    """A checkpoint was installed, and the node died before its log began anew behind it."""
+    """The node installed a checkpoint, and died before it reset its log to the checkpoint's position."""
     old = make_survivor_node(tmp_path / "old", *SETUP, [create_people("a")], committed=3, applied=3)
     other = make_survivor_node(tmp_path / "log", term=2)
     for segment in (old / "raft").iterdir():
@@ -145,7 +145,7 @@ def test_store_ahead_of_its_log_takes_precedence(tmp_path: Path) -> None:
 
 
 class PowerLoss(BaseException):
-    """Not an Exception: nothing on the way may take it for an answer."""
+    """Not derived from Exception, so that no error handler catches it."""
 
 
 @pytest.mark.parametrize(

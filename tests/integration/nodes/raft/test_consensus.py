@@ -78,7 +78,7 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
 
         done = asyncio.create_task(leader.consensus.transfer_leadership(follower.id, timeout_s=5))
         await asyncio.sleep(0)
-        # Comes in the middle of the transfer: is appended, or told where to go, never dropped.
+        # A proposal that arrives during the transfer is either appended or redirected, but never dropped.
         try:
             await leader.consensus.propose(command("b"), timeout_s=5)
         except (NotLeader, NoLeader):
@@ -114,7 +114,7 @@ async def test_impossible_leadership_transfer_fails_fast(tmp_path):
         assert await group.leader() is leader
         await group.write("goes on")
         await group.stop(other)
-        # The leader finds out that it has no majority before it would give up, or after.
+        # The leader may notice the lost quorum either before or after the transfer times out.
         with pytest.raises((NoLeader, DeadlineExceeded)):
             await leader.consensus.transfer_leadership(other, timeout_s=1000)
 
@@ -349,7 +349,7 @@ async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> No
         # The bound, and what the Raft thread had taken before the disk hung.
         assert 100 <= refused < 200
         await async_until(lambda: node.state.values.get("b", 0) >= 200 - refused)
-        # There is room again.
+        # Proposals are accepted again.
         await node.consensus.propose(command("c"), timeout_s=5)
         assert node.state.values["b"] == 200 - refused
 

@@ -1,4 +1,4 @@
-"""No message ends a node, changes what is committed, or raises the term without bound.
+"""No message crashes a node, changes what is committed, or raises the term without bound.
 
 raft-rs ends the process in a panic, so the random messages go to cores in a process of their own.
 """
@@ -85,7 +85,7 @@ finally:
     ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=30, check=False)
     assert ended.returncode != 0
     assert "went on" not in ended.stdout
-    assert "the native part cannot go on" in ended.stderr
+    assert "fatal error in the native extension" in ended.stderr
     assert "out of range" in ended.stderr
 
 

@@ -35,7 +35,7 @@ def removed_at(node: RaftMember) -> list[int]:
 
 
 async def wait_for_configuration(group: RaftGroup, voters: list[int], learners: list[int] | None = None) -> None:
-    """Wait until the core and the state of every node say the same."""
+    """Wait until every node's Raft core and replicated state agree on the membership."""
     learners = learners or []
     await group.wait_until_settled()
     for node in group.nodes.values():
@@ -132,7 +132,7 @@ async def test_learner_does_not_count_toward_quorum(tmp_path):
         assert group.nodes[3].consensus.get_status().role == 1
         await group.start(3 - leader.id)
         await wait_for_configuration(group, [1, 2], [3])
-        # With a vote it does.
+        # Once promoted, it counts toward the quorum.
         await group.change(promote=3)
         await wait_for_configuration(group, [1, 2, 3])
         # Also after a restart that has nothing to apply again.
@@ -279,10 +279,10 @@ async def test_membership_change_completes_after_crash_at_any_step(
 
 async def test_refused_change_leaves_core_unchanged(tmp_path):
     async with RaftGroup(tmp_path) as group:
-        # Before anybody has said who the members are.
+        # The initial members have not been recorded yet.
         assert (await group.change(remove=2)).failure.reason == "MEMBERSHIP_CHANGE_REFUSED"
         await group.adopt()
-        # To the core this would take the vote of node 1 away.
+        # The Raft core would treat this as demoting node 1 to a learner.
         outcome = await group.change(add=Membership.Node(node_id=1, address="h:1"))
         assert outcome.failure.reason == reasons.node_id_taken.reason
         assert (await group.change(remove=9)).failure.reason == reasons.unknown_node.reason
@@ -336,14 +336,14 @@ def test_only_caught_up_learner_is_promoted() -> None:
     check_learner_caught_up(4, PeerProgress(5_000 - MAX_LEARNER_LAG, True), 5_000)
     with raises_error(reasons.membership_change_refused) as refused:
         check_learner_caught_up(4, PeerProgress(7, True), 5_000)
-    # By these the command line knows that it may wait, and shows how far it is.
+    # The CLI relies on these errors to decide whether to wait, and to show progress.
     assert (refused.value.fields["match_index"], refused.value.fields["last_index"]) == ("7", "5000")
-    with raises_error(reasons.membership_change_refused, match=f"{MAX_LEARNER_LAG + 1} entries"):
+    with raises_error(reasons.membership_change_refused, match=f"{MAX_LEARNER_LAG + 1} log entries"):
         check_learner_caught_up(4, PeerProgress(4_999 - MAX_LEARNER_LAG, True), 5_000)
     with raises_error(reasons.membership_change_refused, match="a copy of the store"):
         check_learner_caught_up(4, PeerProgress(0, True), 7)
     for silent in (None, PeerProgress(5_000, False)):
-        with raises_error(reasons.membership_change_refused, match="does not answer"):
+        with raises_error(reasons.membership_change_refused, match="is not responding"):
             check_learner_caught_up(4, silent, 5_000)
 
 
@@ -366,5 +366,5 @@ def test_change_requires_active_majority_of_new_voters(after: list[int], answeri
     if enough:
         check_majority_reachable(after, seen)
         return
-    with raises_error(reasons.membership_change_refused, match="do not answer"):
+    with raises_error(reasons.membership_change_refused, match="are not responding"):
         check_majority_reachable(after, seen)

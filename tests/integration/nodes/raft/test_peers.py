@@ -14,7 +14,7 @@ from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address
 
 
 class StalledPeer:
-    """Reads nothing of the first stream, and everything of those that follow."""
+    """Never reads the first stream, but reads all later streams."""
 
     def __init__(self) -> None:
         self.streams = 0
@@ -129,7 +129,7 @@ def test_quorum_time_of_two_voters_is_the_earlier(clocks: PeerClocks) -> None:
     clocks.record_peer_time(2, NOW_MS)
     assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS
     assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS - WEEK_MS) == NOW_MS - WEEK_MS
-    # As where the third of three does not answer.
+    # The same applies if one of three voters is unreachable.
     assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS + WEEK_MS) == NOW_MS
 
 
@@ -139,7 +139,7 @@ def test_single_voter_uses_own_clock(clocks: PeerClocks) -> None:
 
 def test_quorum_time_is_unknown_without_majority(clocks: PeerClocks) -> None:
     assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == 0
-    # One of an earlier version says nothing, a node that is no voter does not count.
+    # A node running an older version reports no time, and non-voters are ignored.
     clocks.record_peer_time(2, 0)
     clocks.record_peer_time(4, NOW_MS)
     assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == 0
@@ -149,7 +149,7 @@ def test_peer_clocks_advance_between_messages(clocks: PeerClocks, steady: FakeMo
     clocks.record_peer_time(2, NOW_MS)
     steady.s += 2.5
     assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS + 2_500
-    # Set back, or late on its way.
+    # The peer's clock was set back, or its message was delayed.
     clocks.record_peer_time(2, NOW_MS - 10)
     assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS - 10
 

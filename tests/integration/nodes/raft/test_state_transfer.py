@@ -97,7 +97,7 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def write_continuously(group: RaftGroup, pause_s: float, padding: int) -> AsyncIterator[list[int]]:
-    """Write all the time; any failure fails the test. The list is of the sizes that the leader's log has had."""
+    """Write continuously, and record the sizes of the leader's log. Any failed write fails the test."""
     sizes: list[int] = []
     ended = asyncio.Event()
     leader = await group.leader()
@@ -121,7 +121,7 @@ async def write_continuously(group: RaftGroup, pause_s: float, padding: int) -> 
 
 
 async def fill_and_compact_leader(group: RaftGroup) -> int:
-    """Fill the leader and have it forget the begin of its log; return its id."""
+    """Write to the leader until it compacts its log. Return its id."""
     leader = await group.leader()
     leader.state.fill()
     while leader.consensus.get_status().first_index < 40:
@@ -149,10 +149,10 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
         await group.wait_until_settled()
         assert node.state.tables() == group.nodes[leader].state.tables()
         assert node.state.values == group.nodes[leader].state.values
-        assert len(logged.of("checkpoint made")) == 1
+        assert len(logged.of("checkpoint created")) == 1
         offers = logged.of("checkpoint offered")
         assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 8), strict=True)] == [True] * 3
-        # Nothing that was there came again.
+        # Data that was already received was not sent again.
         sent = logged.of("checkpoint sent")[0]
         assert sent["sent"] == sent["bytes"] - offers[-1]["received_bytes"]
         # Nothing is left of it on either side.
@@ -193,7 +193,7 @@ async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(
             assert max(sizes) < options["memory_bytes"]
         await group.wait_until_settled()
         assert node.state.tables() == group.nodes[leader].state.tables()
-        # It went on each time with the tables that it had.
+        # Each attempt reused the tables that were already received.
         offers = logged.of("checkpoint offered")
         assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 9), strict=False)] == [True] * 3
 
@@ -208,7 +208,7 @@ class RewritingStateMachine(TableStateMachine):
         return made
 
 
-async def test_transfer_that_writes_outpace_says_so_and_ends_after_them(tmp_path):
+async def test_outpaced_transfer_is_reported_and_finishes_when_writes_stop(tmp_path):
     options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB, "checkpoint_chunk_bytes": 50 * KIB}
     async with RaftGroup(tmp_path, state=RewritingStateMachine, late=[LATE], **options) as group:
         leader = group.nodes[await fill_and_compact_leader(group)]
@@ -268,7 +268,7 @@ async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_
         node = await group.start(LATE)
         for number, tables in enumerate((4, 9)):
             await async_until(lambda tables=tables: count_complete_tables(group, LATE) >= tables)
-            checkpoint_id = logged.of("checkpoint made")[number]["checkpoint"]
+            checkpoint_id = logged.of("checkpoint created")[number]["checkpoint"]
             assert await leader.consensus.state_transfers.release_checkpoint(checkpoint_id)
             await async_until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
         await group.wait_until_settled()
@@ -296,7 +296,7 @@ async def test_absent_node_catches_up_from_the_log_of_a_restarted_new_leader(tmp
         await write_more_than_a_compaction_keeps()
         await group.start(absent)
         await group.wait_until_settled()
-        assert not logged.of("checkpoint made")
+        assert not logged.of("checkpoint created")
         # Now that no node needs the log, both nodes drop it.
         holders = (leader, group.nodes[successor])
         await async_until(lambda: all(node.consensus.get_status().log_bytes < 32 * KIB for node in holders))
@@ -327,7 +327,7 @@ async def test_log_is_retained_for_slow_follower_up_to_limit(tmp_path):
             await leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=20)
             sizes.append(leader.consensus.get_status().log_bytes)
             behind.append(slow.consensus.get_status().log_bytes)
-        # The slow one takes no more than it may, and the leader keeps no more for it than it may.
+        # Both the slow follower's log and the leader's log stay within their limits.
         assert 80 * KIB < max(behind) < options["memory_bytes"] + 8 * KIB
         assert 40 * KIB < max(sizes) < options["hold_bytes"] + 4 * options["segment_bytes"]
         released.set()

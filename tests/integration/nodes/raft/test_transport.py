@@ -1,4 +1,4 @@
-"""Calls between nodes: frames, refusals, and callers that are no nodes."""
+"""Calls between nodes: frames, refusals, and callers that are not nodes."""
 
 from __future__ import annotations
 
@@ -124,10 +124,10 @@ async def test_request_gets_response(server: PeerServer) -> None:
     [
         ("node-1", ""),
         ("coordinator", ""),
-        ("node-2", "Node 1 has the certificate of `node-2`"),
-        ("www", "lacks the DNS name `quiesce`"),
+        ("node-2", "Node 1 is using a certificate that was issued to `node-2`"),
+        ("www", "is missing the DNS name `quiesce`"),
         ("expired", "expired"),
-        ("foreign", "from another authority"),
+        ("foreign", "issued by an untrusted authority"),
         ("none", "compare the `certificates` of both nodes"),
     ],
 )
@@ -205,7 +205,7 @@ async def test_call_to_hanging_node_times_out(monkeypatch: pytest.MonkeyPatch) -
     with socket.create_server(("127.0.0.1", 0)) as hanging:
         address = "{}:{}".format(*hanging.getsockname())
         async with open_peer_call(2, address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
-            with pytest.raises(Unavailable, match="hangs"):
+            with pytest.raises(Unavailable, match="is hung"):
                 await call.receive_response(StateInstalled, timeout_s=10)
 
 
@@ -263,7 +263,7 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
 
 
 @pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.new_event_loop])
-def test_strangers_are_counted_before_their_handshake(
+def test_unauthenticated_connections_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     create_authority(tmp_path)
@@ -320,5 +320,5 @@ async def test_unresolved_name_is_explained(monkeypatch: pytest.MonkeyPatch) -> 
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     monkeypatch.setattr(asyncio, "open_connection", fail_to_resolve)
-    with pytest.raises(Unavailable, match="its name cannot be resolved: Temporary failure"):
+    with pytest.raises(Unavailable, match="the host name cannot be resolved: Temporary failure"):
         await call_peer(2, "db2.test:17101", PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=1)

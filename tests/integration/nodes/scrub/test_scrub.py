@@ -112,7 +112,7 @@ def test_record_that_will_fail_the_build_of_an_index_is_no_damage(tmp_path: Path
         batch = engine.create_batch()
         engine.add_changes(batch, {INDEXES: {max(engine.scan(INDEXES, b"", b"\xff"))[0]: None}})
         engine.write(batch)
-        assert "lacks" in run_pass(engine)[-1].damage
+        assert "missing from an index" in run_pass(engine)[-1].damage
 
 
 def test_record_with_many_keys_is_not_read_for_each_of_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,10 +229,10 @@ async def test_scrub_yields_then_finds_damage_and_remembers_it(scrubbed: Scrubbe
         await async_until(lambda: "backup" in scrubber.get_status().obstacle)
     async with scrubbed.start() as scrubber:
         assert scrubber.get_status().deadline_ms == deadline_ms, "a restart must not move the deadline"
-        # Backups that never end must not keep it from its deadline. A disk that needs its space does.
+        # Endless backups must not delay the scrub past its deadline, but low disk space may.
         scrubbed.now_ms = deadline_ms - DAY_MS
         scrubbed.watermark.free = 1 << 20
-        await async_until(lambda: "free space" in scrubber.get_status().obstacle)
+        await async_until(lambda: "free disk space" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
         scrubbed.watermark.measure_free_space()
         await async_until(lambda: "checksums" in scrubber.get_status().damage)
@@ -263,20 +263,18 @@ async def test_pass_ends_although_the_node_restarts_after_each_step(
 
 
 @pytest.mark.long
-async def test_step_is_given_up_if_the_disk_needs_the_space(
-    scrubbed: ScrubbedNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_step_is_aborted_on_low_disk_space(scrubbed: ScrubbedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     scrubbed.replica.write(entries.create("Person", text="x" * 500_000))
     monkeypatch.setattr(scheduler, "NORMAL_RATE", 10)
     async with scrubbed.start() as scrubber:
         scrubbed.now_ms += DAY_MS
         await async_until(scrubbed.data.scrub_checkpoint.exists)
         scrubbed.watermark.free = 1 << 20
-        await async_until(lambda: "free space for a checkpoint" in scrubber.get_status().obstacle)
+        await async_until(lambda: "free disk space for a checkpoint" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
         # The next step would take hours, too. Near the deadline, the running worker hurries.
         scrubbed.watermark.measure_free_space()
-        await async_until(lambda: "given up" in scrubber.get_status().obstacle)
+        await async_until(lambda: "was aborted" in scrubber.get_status().obstacle)
         scrubbed.now_ms += PERIOD_MS - 2 * DAY_MS
         await async_until(lambda: scrubber.get_status().completed_ms)
         assert not scrubber.get_status().obstacle

@@ -1,4 +1,4 @@
-"""No command, however odd, may end a replica: an entry stays in the log, so all would end, again after each restart."""
+"""No command may crash a replica. The entry stays in the log, so it would crash every replica on every restart."""
 
 import tempfile
 from collections.abc import Iterator
@@ -41,7 +41,7 @@ def apply_all(state: ReplicatedState, entries: list[CommittedEntry]) -> list[pee
 
 
 def read_all(state: ReplicatedState, keys: list[bytes]) -> None:
-    """Read everything in every way; only typed errors may come."""
+    """Run every kind of read. Only typed errors are allowed."""
     with state.store.open_view() as view:
         for database in view.list_databases():
             for cluster in database.clusters:
@@ -73,7 +73,7 @@ def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[b
         outcomes: list[peer_pb2.Outcome] = []
         for index, it in enumerate(everything, 1):
             before = dump_store(single.store)
-            # Whatever the clock expires is no trace of the command itself.
+            # State that expires as log time advances is not an effect of the command.
             moves = it.time_ms > single.store.state.log_time_ms
             [outcome] = apply_all(single, [entry(index, it)])
             assert outcome.WhichOneof("outcome")
@@ -101,7 +101,7 @@ def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[b
         grouped.close()
 
 
-# --- what was found
+# --- regression tests
 
 
 @pytest.fixture
@@ -153,7 +153,7 @@ def test_failed_change_restores_dictionary_key(replica: Replica, monkeypatch: py
     assert [cluster for _, cluster, _ in replica.read_index("A.k")] == [20]
 
 
-def test_unfit_records_leave_no_index_entries(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unindexable_records_leave_no_index_entries(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index_entries, "BATCH_RECORDS", 1)
     replica.apply_ok(alter(new_index("A", "k", kind="NOTUNIQUE")))
     replica.apply_ok(alter(db.SchemaChange(create_cluster=db.RecordCluster(id=20, name="loose"))))

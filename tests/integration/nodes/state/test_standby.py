@@ -256,7 +256,7 @@ def test_replaced_file_stops_the_standby(primary: ArchivedReplica, standby: Stan
     primary.end, position = earlier_end, primary.end.position
     primary.now_ms += 1
     primary.write_file(position)
-    with raises_error(reasons.standby_stopped, match="not the file"):
+    with raises_error(reasons.standby_stopped, match="differs from the file"):
         read_source_end(primary.repository, standby.replication)
     with raises_error(reasons.standby_stopped, match="does not continue"):
         standby.follow()

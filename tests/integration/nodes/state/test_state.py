@@ -1,4 +1,4 @@
-"""Applying entries: once each, as a whole, with the same result on every replica; marks, checkpoints, installing."""
+"""Entries are applied exactly once, atomically and deterministically. Also covers checkpoints and installing them."""
 
 import math
 import os
@@ -99,7 +99,7 @@ def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathF
     at = 0
     while at < len(entries):
         count = rng.randrange(1, 6)
-        # Some come twice: what is applied already is passed over.
+        # Some entries are delivered twice, and must be skipped the second time.
         answers_two += two.apply(entries[max(0, at - rng.randrange(3)) : at + count])
         at += count
         if rng.random() < 0.3:
@@ -115,7 +115,7 @@ def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathF
 def test_missing_entry_is_noticed(tmp_path: Path) -> None:
     state = ReplicatedState(tmp_path, 1)
     state.apply([entry(5, new_database())])
-    with pytest.raises(DamagedStore, match="6 is missing before 7"):
+    with pytest.raises(DamagedStore, match="6 is missing before entry 7"):
         state.apply([entry(7)])
     with pytest.raises(DamagedStore, match="entry 6"):
         state.apply([CommittedEntry(6, 1, b"\xff\xff")])
@@ -177,7 +177,7 @@ def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest
 
 
 class _Crash(BaseException):
-    """Nothing may catch the end of a process."""
+    """Simulates a process crash, so no error handler may catch it."""
 
 
 def _crash_at_write(state: ReplicatedState, number: int, last: CommittedEntry, monkeypatch: pytest.MonkeyPatch) -> bool:
@@ -224,7 +224,7 @@ def test_full_disk_stops_the_node_and_keeps_applied_entries(tmp_path: Path) -> N
     code = FULL.format(directory=str(tmp_path))
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
     assert done.returncode == DiskFailed.exit_code, done.stderr
-    assert "The node stops" in done.stderr
+    assert "The node is shutting down" in done.stderr
     replica = Replica(tmp_path)
     assert replica.state.applied[0] >= int(done.stdout.split()[-1])
     assert len(replica.read_bodies(3)) == replica.state.applied[0] - 1
@@ -242,7 +242,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     epoch = outcome.lease.epoch
     entries = [
         entry(3, write(create_in(3, b'{"n":1}'))),
-        # The mark is an entry: what shares it with the command is in, before it and after it.
+        # The checkpoint covers the entire entry, including the commands before and after the mark.
         entry(4, write(create_in(3, b'{"n":2}')), checkpoint_command(epoch), write(create_in(3, b'{"n":3}'))),
         entry(5, write(create_in(3, b'{"n":4}'))),
     ]
@@ -324,7 +324,7 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
         with CheckpointReader(replica.state.checkpoints.get_path(3)) as reader:
             assert reader.applied == (4, 1)
             assert [database.name for database in reader.list_databases()] == ["people"]
-        # A renewal is not its end, nor is a restart.
+        # The checkpoint survives both a lease renewal and a restart.
         replica.apply_ok(renew(3, 60_000))
         replica.reopen()
         assert replica.state.checkpoints.list_epochs() == [3]
@@ -361,7 +361,7 @@ def test_install_replaces_everything(tmp_path: Path) -> None:
     follower.state.install_checkpoint(tmp_path / "sent")
     assert follower.state.applied == (2, 1)
     assert told == [leader.state.store.state.lease]
-    # A view that was open finishes on what it saw; its directory goes with it.
+    # An open view keeps reading the old store, whose directory is removed when the view closes.
     assert [database.name for database in old.list_databases()] == ["stale"]
     old.close()
     names = sorted(path.name for path in (tmp_path / "follower" / "store").iterdir())
@@ -458,7 +458,7 @@ def test_store_is_synced_after_byte_threshold(
     assert not syncs
     replica.apply_ok(write(create("Person", text="x" * 1000)))
     assert len(syncs) == 1
-    # Asked for by the log, it counts as well.
+    # A sync that the log requests also counts.
     replica.state.sync_applied_entries()
     replica.apply_ok(write(create("Person", text="x" * 9000)))
     assert len(syncs) == 2

@@ -176,7 +176,7 @@ def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], 
 
 
 def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every write sets all counters alike: a view that shows two of them has mixed two moments."""
+    """Each write sets all counters to one value, so a view that shows two values is inconsistent."""
     monkeypatch.setattr("quiesce_node.store.view.STEP_RECORDS", 3)
     people.apply_ok(write(*[create_in(3, b'{"n":0}') for _ in range(20)]))
     ended = threading.Event()
@@ -250,6 +250,17 @@ def test_a_store_of_another_format_is_refused(people: Replica) -> None:
     batch[keys.FORMAT] = b"\x00\x00\x00\x09"
     engine.write(batch)
     with pytest.raises(DamagedStore, match="format"):
+        people.reopen()
+
+
+@pytest.mark.parametrize("key", [keys.LEVEL, keys.MEMBERSHIP], ids=["level", "membership"])
+def test_undecodable_metadata_is_reported_as_damage(people: Replica, key: bytes) -> None:
+    engine = people.state.store.engine
+    batch = engine.create_batch()
+    engine.select_column_family(batch, META)
+    batch[key] = b"\xff"  # A truncated protobuf tag.
+    engine.write(batch)
+    with pytest.raises(DamagedStore, match="Error parsing message"):
         people.reopen()
 
 
@@ -417,7 +428,7 @@ def test_unfinished_load_cannot_be_opened(tmp_path: Path) -> None:
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
     loader.load_records(3, 1, encode_segments([(5, 1, 2, b"")]))
     del loader
-    with pytest.raises(DamagedStore, match="not finished"):
+    with pytest.raises(DamagedStore, match="unfinished restore"):
         Store(tmp_path)
 
 
@@ -497,7 +508,7 @@ def test_packed_records_match_protobuf_encoding(rows: list[tuple[int, int, int, 
 
 @pytest.mark.parametrize(("key", "value"), [(b"k" * 14, b"1234"), (b"k" * 13, b"12345"), (b"k" * 15, b"12345")])
 def test_malformed_row_is_damage(key: bytes, value: bytes) -> None:
-    with pytest.raises(DamagedStore, match="no record"):
+    with pytest.raises(DamagedStore, match="not a record"):
         list(pack_record_range(SimulatedIterator(Table({key: value}, 0)), b"", b"\xff", Path("store"), None))
 
 

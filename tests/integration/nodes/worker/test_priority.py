@@ -1,4 +1,4 @@
-"""nodes/quiesce_node/worker/priority.py: workers take only time that is left over, and end all the same."""
+"""Workers use only spare CPU time, but still finish. See nodes/quiesce_node/worker/priority.py."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_only_worker_waiting_for_cpu_is_starved(
         (os.SCHED_OTHER, True, 0.02, 0.5, False),  # it replaces a worker that got too little
     ],
 )
-def test_a_worker_pauses_while_clients_want_the_processors(
+def test_worker_pauses_while_clients_need_the_cpu(
     monkeypatch: pytest.MonkeyPatch, scheduler: int, serves: bool, ran_s: float, waited_s: float, must_pause: bool
 ) -> None:
     now = 100.0

@@ -197,7 +197,7 @@ async def test_verification_worker_keeps_error_types(checkpoint: Path, repositor
 
 
 class SleepClock:
-    """A clock that only sleeping moves; `at` calls something at a time."""
+    """A fake clock that advances only by sleeping. `at` schedules a callback."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -257,7 +257,9 @@ async def test_worker_stopped_during_replacement_is_not_restarted(
     assert [is_dead(pid) for pid in pids] == [True]
 
 
-async def test_worker_hears_when_clients_leave_and_return(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_is_notified_when_clients_leave_and_return(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     heard: list[bool] = []
     program = WorkerProgram("echo", "tests.support.children:report_clients", bool, is_result=lambda _: len(heard) == 3)
@@ -354,5 +356,5 @@ async def test_cancelled_waiter_does_not_cancel_termination(
 )
 async def test_error_of_a_failed_worker_has_the_cause(monkeypatch, running, detail):
     monkeypatch.setattr("quiesce_node.worker.process.__version__", running)
-    with raises_error(reasons.snapshot_worker_failed, match=rf"node 2 has failed: {detail}.*required"):
+    with raises_error(reasons.snapshot_worker_failed, match=rf"node 2 failed: {detail}.*required"):
         await collect_reports({})

@@ -74,7 +74,7 @@ def test_selection_of_classes_and_missing_records(tmp_path: Path) -> None:
         count_records(include_classes=["C"])
     assert sorted(path.name for path in tmp_path.iterdir()) == ["A", "_manifest.json"]
     del database.records[0]
-    with pytest.raises(QuiesceError, match="2 records were exported, but there are 3"):
+    with pytest.raises(QuiesceError, match="2 records were exported, but 3 were expected"):
         count_records()
 
 

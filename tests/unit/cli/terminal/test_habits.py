@@ -1,4 +1,4 @@
-"""A habit from restic, kubectl or etcdctl runs nothing, and gets a hint at a command or an option that exists."""
+"""A restic, kubectl or etcdctl command line never runs, and gets a hint that suggests a valid command or option."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ def iter_commands(command: click.Command = cli, path: str = "") -> Iterator[tupl
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("-r /backups snapshots", "Write --repository after the name of the command."),
+        ("-r /backups snapshots", "Put --repository after the command name."),
         ("snapshots --repo=/backups", "Use --repository."),
         ("restore latest --password-file key", "Use --key-file."),
-        ("repository check -r /backups", "as the argument ADDRESS."),
-        ("repository keys test /backups --key-file key", "as the argument KEY_FILE."),
+        ("repository check -r /backups", "as the argument ADDRESS instead."),
+        ("repository keys test /backups --key-file key", "as the argument KEY_FILE instead."),
         ("up --key-file key", "QUIESCE_KEY_FILE"),
         ("jobs --endpoints a:1", "Use --coordinator."),
         ("-o json describe policy nightly", "`quiesce policies show`"),
@@ -49,6 +49,14 @@ def iter_commands(command: click.Command = cli, path: str = "") -> Iterator[tupl
 )
 def test_hint_fits_the_command(line: str, hint: str, read_error: ReadError) -> None:
     assert hint in read_error(line)
+
+
+def test_backup_of_a_path_explains_that_it_backs_up_databases(read_error: ReadError) -> None:
+    error = read_error("backup /etc")
+    assert "Unexpected argument `/etc`" in error
+    assert "backs up the cluster's databases, not files" in error
+    assert "--database NAME" in error
+    assert "--repository NAME" in error
 
 
 def test_each_command_habit_names_a_command_that_parses(read_error: ReadError, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,4 +98,4 @@ def test_key_file_is_refused_if_the_daemons_would_use_their_own(
     # The option sets this variable, so the test must restore it.
     monkeypatch.setenv("QUIESCE_KEY_FILE", "")
     assert run([*line.split(), "--key-file", __file__]) == 2
-    assert "--key-file needs" in capsys.readouterr().err
+    assert "--key-file requires" in capsys.readouterr().err

@@ -151,7 +151,7 @@ def test_recovery_needs_a_snapshot_and_creates_no_unnamed_repository(capsys: pyt
 
 def test_kubernetes_needs_buckets_and_no_hosts(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([*INIT, "--kubernetes"]) == 2
-    assert "exclude each other" in capsys.readouterr().err
+    assert "cannot be used together" in capsys.readouterr().err
     assert run(["init", "shop", "--kubernetes", "--repository", "./first"]) == 2
     assert "bucket" in capsys.readouterr().err
     assert not Path("first").exists()
@@ -202,16 +202,16 @@ def test_kit_brings_helm_values_back(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_replaced_context_is_named_with_its_addresses(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     assert run([*RECOVER, "--host", "db2"]) == 0
-    assert "Context `shop` was replaced. It had the nodes db1:7101" in read_errors(capsys)
+    assert "Context `shop` was replaced. It pointed to the nodes db1:7101" in read_errors(capsys)
 
 
 def test_remedy_for_a_lost_repository_works(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     shutil.rmtree("first")
     assert run([*RECOVER, "--repository", "./second"]) != 0
-    assert "is repository offsite of the kit" in read_errors(capsys)
+    assert "is already in the kit as repository offsite" in read_errors(capsys)
     assert run(RECOVER) == 0
-    assert f"delete {Path('shop').absolute()}, and run this command again with `--repository " in read_errors(capsys)
+    assert f"delete {Path('shop').absolute()} and run this command again with `--repository " in read_errors(capsys)
     shutil.rmtree("shop")
     assert run([*RECOVER, "--repository", "./first"]) == 0
     assert "Warning" not in read_errors(capsys)
@@ -292,7 +292,7 @@ def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: p
 
 def test_name_of_a_repository_is_not_taken_for_a_directory(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["restore", "latest", "--data", "restored", "--repository", "default"]) == 2
-    assert "needs the address" in capsys.readouterr().err
+    assert "requires a repository address" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("words", [[], ["policies", "run"]])

@@ -137,7 +137,7 @@ def test_a_bar_on_a_terminal_and_messages_above_it(clock: Clock, monkeypatch: py
     assert "half way [not markup]" in said
 
 
-# Clears the screen, in both forms of the escape; hides the rest of a line; turns text around; half of a pair.
+# Clear screen (7-bit and 8-bit escapes), carriage return, DEL, a right-to-left override, and a lone surrogate.
 HOSTILE = "a\x1b[2J\x9b2J\r\x7f\u202eb\ud800"
 HARMLESS = "a\\u001b[2J\\u009b2J\\u000d\\u007f\\u202eb\\ud800"
 
@@ -198,10 +198,10 @@ def test_data_loss_prompts_for_confirmation(
     assert out.getvalue() == ""
 
 
-def test_without_a_terminal_a_loss_needs_yes(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_loss_requires_yes_without_a_terminal(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     said = CapturedOutput(clock)
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    with raises_error(reasons.confirmation_required, match=r"This deletes 12 records\. .* --yes"):
+    with raises_error(reasons.confirmation_required, match=r"This deletes 12 records\. .* `--yes`"):
         said.output.confirm_change(lambda: "This deletes 12 records.")
     said.output.confirmed = True
     said.output.confirm_change(lambda: pytest.fail("--yes needs no numbers"))
@@ -262,7 +262,7 @@ def test_the_result_of_a_change_names_the_cluster(capsys: pytest.CaptureFixture[
 
 
 def test_commands_print_through_output_only() -> None:
-    """Whatever else writes to a terminal has to clean it by itself; these do."""
+    """Code that writes directly to a terminal must escape control characters itself, as the listed modules do."""
     direct = re.compile(r"\bprint\(|click\.(echo|secho|confirm|prompt)\(|std(out|err)\.write\(")
     docstring_example = re.compile(r"^ *(>>>|\.\.\.) .*", re.MULTILINE)
     found = {

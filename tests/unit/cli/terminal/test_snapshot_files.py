@@ -94,7 +94,7 @@ def test_passphrase_comes_from_the_terminal_unless_the_file_is_plain(
     assert not answers
 
 
-def test_no_file_hides_a_snapshot() -> None:
+def test_local_file_does_not_shadow_a_snapshot_id() -> None:
     names = ("latest", "20261123T104502Z-3fa9c1", "backup")
     assert not any(map(snapshot_files.is_snapshot_file, names))
     for name in names:

@@ -172,5 +172,5 @@ def test_command_that_needs_keys_refuses_a_name(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert run(command.format(repository).split()) == 2
-    assert "never hands out the keys" in capsys.readouterr().err
+    assert "never shares its repository keys" in capsys.readouterr().err
     assert not (tmp_path / "offsite").exists()

@@ -131,22 +131,25 @@ def make_unreachable_node(number: int) -> tuple[Member, Unavailable]:
 
 def test_nodes_headline() -> None:
     whole = [make_node(1), make_node(2), make_node(3)]
-    assert build_nodes_headline(whole).parts == ("None. All 3 nodes serve clients.",)
+    assert build_nodes_headline(whole).parts == ("None. All 3 nodes are serving clients.",)
     lease = ReplicaLease(node_id=2, owner="backup b", reason="snapshot s", expires_ms=NOW + 5)
     drained = build_nodes_headline(
         [make_node(1), make_node(2, ServingState.SERVING_STATE_DRAINED, lease=lease), make_node(3)]
     )
     text = "Node 2 is drained: snapshot s"
-    assert (drained.level, drained.parts) == (Urgency.NOTE, (text, ". Its lease ends ", NOW + 5, ", unless renewed."))
+    assert (drained.level, drained.parts) == (
+        Urgency.NOTE,
+        (text, ". Its lease expires ", NOW + 5, ", unless renewed."),
+    )
     one_lost = build_nodes_headline([make_node(1), make_node(2), make_unreachable_node(3)])
-    assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Nodes that serve clients: 2 of 3.",))
+    assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Nodes serving clients: 2 of 3.",))
     majority_lost = build_nodes_headline([make_unreachable_node(1), make_node(2), make_unreachable_node(3)])
     assert majority_lost.level is Urgency.BAD
-    assert majority_lost.parts == ("1 of 3 voters answer, and none leads.",)
+    assert majority_lost.parts == ("The cluster has no leader. Reachable voters: 1 of 3.",)
 
 
 def test_impact_headline() -> None:
-    assert build_impact_headline(None).parts == ("No backup has ended yet.",)
+    assert build_impact_headline(None).parts == ("No backup has finished yet.",)
     clients = ClientImpact(
         before=ClientWait(writes=9, writes_p99_us=8_000), during=ClientWait(writes=9, writes_p99_us=9_000)
     )

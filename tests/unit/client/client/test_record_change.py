@@ -1,4 +1,4 @@
-"""Database.change: what is written, and what is not, when other writes come in between and answers are lost."""
+"""Database.change: its behavior under concurrent writes and lost responses."""
 
 from __future__ import annotations
 
@@ -114,11 +114,11 @@ async def test_another_type_of_an_equal_value_is_a_change() -> None:
 
 async def test_in_place_change_that_returns_none_is_refused() -> None:
     cluster = SingleRecordClient(count=1)
-    with pytest.raises(InvalidRequest, match="return the document"):
+    with pytest.raises(InvalidRequest, match="Return the document"):
         await change(cluster, lambda document: document.update(count=2))
 
 
-async def test_a_deleted_record_is_unknown_at_any_time() -> None:
+async def test_record_deleted_before_or_during_change_raises_unknown_record() -> None:
     cluster = SingleRecordClient(count=1)
     cluster.troubles = [delete_concurrently]
     for _ in range(2):

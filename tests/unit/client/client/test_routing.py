@@ -100,7 +100,7 @@ def test_circular_leader_hints_do_not_loop(routing: Router) -> None:
 def test_leader_hint_to_non_member_is_ignored(routing: Router) -> None:
     routing.handle_event(NodeNotLeading(A, "elsewhere:1"), 0.0)
     assert collect_choices(routing, RoutingTarget.LEADER) == {A, B, C}
-    # But it may have joined since, so the members are to be asked for.
+    # The node may have joined recently, so the member list must be refreshed.
     assert routing.members_stale
     routing.handle_event(MembersReported((*MEMBERS, (4, "elsewhere:1")), 4), 0.0)
     assert not routing.members_stale
@@ -242,7 +242,7 @@ def test_final_error_after_retries_are_exhausted(
 
 
 @pytest.mark.parametrize(("last_started_s", "raised"), [(109.9, NoLeader), (108.0, NoAnswer)])
-def test_timeout_of_shortened_attempt_hides_no_answer(last_started_s: float, raised: type[QuiesceError]) -> None:
+def test_shortened_attempt_timeout_keeps_earlier_error(last_started_s: float, raised: type[QuiesceError]) -> None:
     state = attempts()
     record_failure(state, NoLeader())
     state.start_attempt(last_started_s)
@@ -264,7 +264,7 @@ def test_a_leader_that_cannot_be_reached_is_named() -> None:
     redirected = NotLeader(node_id=2, leader_address="a:1")
     these = attempts(Idempotency.IDEMPOTENT)
     record_failure(these, redirected)
-    assert "No answer from a:1 within 10 s: it is the leader" in these.build_timeout_error().message()
+    assert "No response from a:1 within 10 s: this node is the leader" in these.build_timeout_error().message()
     # The reason for the lost answer is more useful than the place of the leader.
     record_failure(these, BROKEN)
     record_failure(these, redirected)
@@ -345,10 +345,10 @@ def test_session_window_invariants(seed: int, window: int) -> None:
             assert number == len(open_) + len(settled) + 1
             open_.add(number)
         through = session.acknowledged_through
-        # All up to it are settled, and it is the greatest such number.
+        # `through` is the end of the longest settled prefix.
         assert set(range(1, through + 1)) <= settled
         assert through + 1 not in settled
-        # The cluster keeps what lies above it.
+        # The cluster stores the results of all later writes, so they must fit in the window.
         assert len([n for n in settled | open_ if n > through]) <= window
         assert 0 <= session.free_slots <= window
 

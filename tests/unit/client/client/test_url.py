@@ -30,14 +30,14 @@ def test_url_is_parsed(url: str, expected: ConnectionUrl) -> None:
     ("url", "problem"),
     [
         (f"postgres://a?token={SECRET}", "scheme"),
-        (f"quiesce://ada:{SECRET}@a", "user or a password"),
-        (f"a?tokn={SECRET}", "`tokn` is unknown. Use ca, token"),
+        (f"quiesce://ada:{SECRET}@a", "user name or password"),
+        (f"a?tokn={SECRET}", "`tokn` is unknown. Valid options are ca, token"),
         (f"a?{SECRET}", "unknown"),
         (f"a&token={SECRET}", "must be a host"),
         ([f"quiesce://a?token={SECRET}"], "must be a host"),
         (f"a/shop&token={SECRET}", "must follow a"),
         (f"a?ca=x?token={SECRET}", "Separate options"),
-        ("a?timeout=5s", "seconds above 0, not `5s`"),
+        ("a?timeout=5s", "positive number of seconds, not `5s`"),
         ("a?insecure=no", "`true` or `false`"),
         ("a?ca=x&ca=y", "twice"),
         ("7101", "must be a host"),
@@ -56,5 +56,5 @@ def test_url_gives_defaults_that_arguments_override() -> None:
         assert client.credentials["insecure"]
     with Client("localhost?insecure=true", insecure=False) as client:
         assert not client.credentials["insecure"]
-        with pytest.raises(InvalidRequest, match="names no database"):
+        with pytest.raises(InvalidRequest, match="does not specify a database"):
             client.database()

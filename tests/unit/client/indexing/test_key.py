@@ -56,7 +56,7 @@ def test_composite_order_is_field_by_field(first: tuple[str, Any, Any], second: 
     left = encode_key(fields, [first[1], second[1]])
     right = encode_key(fields, [first[2], second[2]])
     assert sign(left, right) == (compared(first[1], first[2]) or compared(second[1], second[2]))
-    # A record id follows in a non-unique index: no key may begin another.
+    # A record id follows in a non-unique index: no key may be a prefix of another.
     assert left == right or not (left.startswith(right) or right.startswith(left))
 
 

@@ -1,4 +1,4 @@
-"""Documents: what is written is what OrientDB writes, and is read again as it was."""
+"""Documents are encoded as in OrientDB, and decode to their original values."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_documents_round_trip(document: Document) -> None:
     body = encode_document(document)
     json.loads(body)
     assert typed(decode_document(body)) == typed(document)
-    # Nothing wanders: an update with what was read changes no byte.
+    # Writing back a decoded document produces identical bytes.
     assert encode_document(decode_document(body)) == body
 
 
@@ -153,20 +153,20 @@ def test_the_class_comes_first_and_all_types_in_one_list() -> None:
 @pytest.mark.parametrize(
     ("document", "complaint"),
     [
-        ({"a b": 1}, "no blank"),
-        ({"@rid": "#1:1"}, "OrientDB's own"),
-        ({"": 1}, "not empty"),
-        ({1: 1}, "must be a text"),
-        ({"a": object()}, "a: OrientDB has no type for Python's object"),
+        ({"a b": 1}, "does not allow spaces"),
+        ({"@rid": "#1:1"}, "reserved by OrientDB"),
+        ({"": 1}, "non-empty"),
+        ({1: 1}, "must be a non-empty string"),
+        ({"a": object()}, "a: the Python type object has no OrientDB equivalent"),
         ({"a": 1 << 63}, "64 bits"),
         ({"a": Byte(128)}, "8 bits"),
         ({"a": 10**5000}, "a: an integer of 16610 bits does not fit into 64 bits"),
-        ({"a": Decimal("Infinity")}, "never Infinity"),
+        ({"a": Decimal("Infinity")}, "must be finite, not Infinity"),
         ({"a": datetime(2020, 1, 1)}, "no time zone"),  # noqa: DTZ001
-        ({"a": [1, Decimal("NaN")]}, r"a\[1\]: a DECIMAL is never NaN"),
+        ({"a": [1, Decimal("NaN")]}, r"a\[1\]: a DECIMAL must be finite, not NaN"),
         ({"a": {"k": [object()]}}, r"a\['k'\]\[0\]: "),
         ({"a": {"@type": 1}}, r"records\.Document"),
-        ({"a": {1: 1}}, "keys of a map"),
+        ({"a": {1: 1}}, "map keys must be strings"),
         ({"a": Document(b=[Document(c=object())])}, r"a\.b\[0\]\.c: "),
         ({"a": "\ud800"}, "surrogate"),
         ({"@class": 5}, "@class"),
@@ -273,7 +273,7 @@ def test_a_value_that_does_not_fit_its_type_is_read_as_plain_json(written: str, 
     assert typed(decode_document(encode_document(found))) == typed(found)
 
 
-def test_types_that_are_no_text_are_ignored() -> None:
+def test_non_string_field_types_are_ignored() -> None:
     assert decode_document(b'{"v":1,"@fieldTypes":5}') == {"v": 1}
 
 

@@ -229,7 +229,7 @@ def test_condition_is_rechecked_after_a_concurrent_change(memory: SqlDatabase) -
 
     run_before_next_write(memory, others)
     assert memory.run("update Person set age = age + 1 where age < 50") == 1
-    # The one that still fits counts from what it has become; the other is left alone.
+    # Ada still matches, so her new age is incremented. Bob no longer matches.
     assert (read_person(memory, "Ada")["age"], read_person(memory, "Bob")["age"]) == (6, 100)
 
 
@@ -394,7 +394,7 @@ def test_failure_between_batches_reports_partly_applied(memory: SqlDatabase, mon
     with pytest.raises(PartlyApplied, match="interrupted"):
         memory.run("update Person set age = 0")
     memory.before_sql_write = fail
-    # Where nothing has happened yet, the error is what it is.
+    # If no batch was applied yet, the original error is raised.
     with pytest.raises(Unavailable):
         memory.run("update Person set age = 0")
 

@@ -87,7 +87,7 @@ def test_update_stores(memory: SqlDatabase, change: str, field: str, expected: A
         "remove tags[true]", "remove tags[0-1]", "remove labels[0]", "remove map[a = 1]", "remove i = 1",
     ],
 )  # fmt: skip
-def test_change_without_its_effect_is_refused(memory: SqlDatabase, change: str) -> None:
+def test_update_that_cannot_take_effect_is_refused(memory: SqlDatabase, change: str) -> None:
     before = memory.read_all()
     with pytest.raises((UnfitValue, StatementNotSupported)):
         memory.run(f"update W {change}")

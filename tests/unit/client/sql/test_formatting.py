@@ -1,4 +1,4 @@
-"""What is printed of any syntax tree is parsed to the same; what is computed of it is what a plain reference says."""
+"""A formatted syntax tree parses back to the same tree, and conditions agree with a simple reference evaluator."""
 
 from __future__ import annotations
 

@@ -129,7 +129,7 @@ def test_links_are_fetched_for_many_rows_at_once() -> None:
     memory.run("insert into A set name = 'target'")
     memory.write([create({"link": RID(6, 0)}, class_name="A")] * 5_000)
     memory.answers["Get"] = 0
-    # The scan has several batches: what one batch has fetched, the next ones know.
+    # The scan has several batches: later batches reuse the link that the first one fetched.
     assert memory.run("select count(*) as n from A where link.name = 'target'") == [{"n": 5_000}]
     assert memory.answers["Get"] == 1
 
@@ -245,6 +245,28 @@ def test_syntax_error_reports_line_and_column() -> None:
     with pytest.raises(InvalidStatement) as caught:
         parse_statement("select from x\n  were", line=10, column=5)
     assert caught.value.fields["line"] == "11"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("select from Person where", "an expression"),
+        ("select from Person order name", "BY"),
+        ("select a b", "FROM, WHERE, a comma, an operator or the end of the statement (among others)"),
+        ("select from Person where (a = 1", "`)`"),
+        ("frobnicate", "SELECT, INSERT, UPDATE, DELETE or CREATE (among others)"),
+    ],
+)
+def test_syntax_error_lists_a_few_useful_alternatives(text: str, expected: str) -> None:
+    with pytest.raises(InvalidStatement) as caught:
+        parse_statement(text)
+    assert caught.value.fields["expected"] == expected
+
+
+@pytest.mark.parametrize(("text", "keyword"), [("rolback", "ROLLBACK"), ("select from Person gruop by a", "GROUP BY")])
+def test_syntax_error_lists_a_misspelled_keyword_first(text: str, keyword: str) -> None:
+    with pytest.raises(InvalidStatement, match=f"expected {keyword},"):
+        parse_statement(text)
 
 
 def test_types_of_results() -> None:

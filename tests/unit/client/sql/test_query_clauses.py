@@ -182,7 +182,7 @@ def test_variable_that_is_passed_on_keeps_deleted_records() -> None:
         "update V set a = sysdate(), b = (select sysdate() as t)[0].t return after a, b, sysdate() as c",
     ],
 )
-def test_statement_has_one_time(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+def test_sysdate_is_constant_within_a_statement(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     memory = SqlDatabase()
     memory.run("insert into V set a = 1")
     monkeypatch.setattr(evaluation, "time", SimpleNamespace(time_ns=count(10**18, 10**9).__next__))
@@ -191,7 +191,7 @@ def test_statement_has_one_time(monkeypatch: pytest.MonkeyPatch, text: str) -> N
 
 
 def test_query_cannot_hide_a_variable_of_its_script(memory: SqlDatabase) -> None:
-    with pytest.raises(InvalidRequest, match="again"):
+    with pytest.raises(InvalidRequest, match=r"defines \$a twice"):
         run_script(memory, parse_script("let a = 1; select $a from P let $a = k"))
 
 

@@ -212,7 +212,7 @@ def test_compiled_in_gives_the_answers_of_the_loop() -> None:
 
 
 @pytest.mark.parametrize(("value", "item"), [(0.5, 1.5), (1, Long(2)), (Decimal(1), 2), (date(2020, 1, 2), MORNING)])
-def test_compiled_in_compares_no_single_item(value: Any, item: Any) -> None:
+def test_compiled_in_does_not_scan_its_items(value: Any, item: Any) -> None:
     def count_calls(item_count: int) -> int:
         is_member = compile_membership_test([Document(a=item)] * item_count)
         assert not is_member(value)

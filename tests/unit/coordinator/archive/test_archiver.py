@@ -28,7 +28,7 @@ from quiesce_coordinator.repositories.lineage import WindowMark
 from quiesce_coordinator.upkeep import archiver
 from quiesce_coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
 from quiesce_coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
-from quiesce_coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
+from quiesce_coordinator.upkeep.window import WindowRequirement, WindowState, assess_window, describe_timeline
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
@@ -136,7 +136,7 @@ class RunningArchiver:
     async def read_window(self) -> WindowState:
         await self.catch_up()
         cluster = self.cluster
-        cluster.window = assess_window(cluster.window, read_timeline(cluster.archive), WindowPromise(0, DAY_MS))
+        cluster.window = assess_window(cluster.window, read_timeline(cluster.archive), WindowRequirement(0, DAY_MS))
         return cluster.window
 
     async def wait_for_end(self) -> None:
@@ -263,14 +263,14 @@ async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: LoggingClus
     assert [bool(period.gap) for period in timeline.list_periods()] == [False, True, False]
     # The alarm ends when the gap has left the window, is accepted, or continuous backup has begun again.
     for promise in (
-        WindowPromise(0, 2_000),
-        WindowPromise(0, DAY_MS, WindowMark(cluster.index)),
-        WindowPromise(1, DAY_MS),
+        WindowRequirement(0, 2_000),
+        WindowRequirement(0, DAY_MS, WindowMark(cluster.index)),
+        WindowRequirement(1, DAY_MS),
     ):
         assert assess_window(window, timeline, promise).gap is None
-    whole = assess_window(window, timeline, WindowPromise(0, 2_000))
-    assert assess_window(whole, timeline, WindowPromise(0, DAY_MS)).gap is None, "a longer window is young"
-    turned_on_again = assess_window(whole, timeline, WindowPromise(1, DAY_MS, has_begun=False))
+    whole = assess_window(window, timeline, WindowRequirement(0, 2_000))
+    assert assess_window(whole, timeline, WindowRequirement(0, DAY_MS)).gap is None, "a longer window is young"
+    turned_on_again = assess_window(whole, timeline, WindowRequirement(1, DAY_MS, has_begun=False))
     assert turned_on_again.promised_start is None, "the time in which continuous backup was off is no loss"
 
 
@@ -328,7 +328,7 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
 
 
 @pytest.mark.parametrize("later_writes", [0, 5])
-async def test_cluster_that_was_set_back_does_not_continue_the_archive(
+async def test_rolled_back_cluster_does_not_continue_the_archive(
     busy_cluster: LoggingCluster, later_writes: int
 ) -> None:
     cluster = busy_cluster
@@ -543,7 +543,7 @@ async def test_files_are_smaller_on_a_slow_link(cluster: LoggingCluster, monkeyp
     assert cluster.read_archived() == cluster.changes
 
 
-async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cluster: LoggingCluster) -> None:
+async def test_incrementally_updated_window_matches_the_repository(busy_cluster: LoggingCluster) -> None:
     busy_cluster.back_up()
     async with archiving(busy_cluster) as running:
         await running.catch_up()

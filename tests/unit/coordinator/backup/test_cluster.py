@@ -1,4 +1,4 @@
-"""What the coordinator sees of a cluster."""
+"""Surveying a cluster's replicas, and restoring a snapshot to nodes that are waiting for it."""
 
 from __future__ import annotations
 
@@ -112,8 +112,8 @@ async def test_restore_ends_with_done_for_each_node() -> None:
 @pytest.mark.parametrize(
     ("failed", "error", "text"),
     [
-        (["n:2"], reasons.restore_incomplete, "Nodes 1, 3 have finished. That is a quorum.*Node 2 has failed"),
-        (["n:2", "n:3"], reasons.restore_incomplete, "Node 1 has finished. That is no quorum"),
+        (["n:2"], reasons.restore_incomplete, "Nodes 1, 3 have finished. That is a quorum.*Node 2 failed"),
+        (["n:2", "n:3"], reasons.restore_incomplete, "Node 1 has finished. That is not a quorum"),
         (["n:1", "n:2", "n:3"], errors.DamagedObject, "is damaged"),
     ],
 )

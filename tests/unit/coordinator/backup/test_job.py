@@ -1,4 +1,4 @@
-"""Which replica leaves rotation."""
+"""Choosing the replica for a backup, and whether to drain it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.errors import raises_error
 
 
 def cluster(**changes: dict[str, object]) -> ClusterSurvey:
-    """Three nodes, all well, the first leads; `n2={...}` changes node 2."""
+    """Return three healthy nodes, with node 1 as the leader. `n2={...}` overrides fields of node 2."""
     replicas = []
     for node_id in (1, 2, 3):
         replica = ReplicaStatus(node_id, healthy=True, serving=True, match_index=10_000)
@@ -40,7 +40,7 @@ def cluster(**changes: dict[str, object]) -> ClusterSurvey:
         (cluster(n3={"backup_priority": 1}), {"last_used": 3}, 3),
         (cluster(n1={"backup_priority": 9}), {}, 2),
         (cluster(n2={"match_index": 10_000 - LAG_STEP}), {}, 3),
-        # A lag of a moment does not outweigh whose turn it is.
+        # A small lag does not override the round-robin order.
         (cluster(n2={"match_index": 9_999}), {"last_used": 3}, 2),
         (cluster(n2={"serving": False}), {}, 3),
         # Long reads count after the operator's priority, and never make the leader the better choice.
@@ -79,19 +79,19 @@ def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object
             ClusterDegraded,
             "node 2 is draining",
         ),
-        (cluster(), {"node_id": 2, "tried": {2}}, ClusterDegraded, "node 2 has failed"),
+        (cluster(), {"node_id": 2, "tried": {2}}, ClusterDegraded, "node 2 already failed"),
         (
             cluster(n1={"nobackup": True}, n2={"nobackup": True}, n3={"nobackup": True}),
             {},
             ClusterDegraded,
-            "node 3 has the backup_priority `never`",
+            "node 3 has backup_priority set to `never`",
         ),
-        (cluster(n2={"serving": False}, n3={"serving": False}), {}, ClusterDegraded, "only one that serves"),
+        (cluster(n2={"serving": False}, n3={"serving": False}), {}, ClusterDegraded, "only node serving"),
         (
             ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True),)),
             {},
             ClusterDegraded,
-            "only one that serves",
+            "only node serving",
         ),
         (replace(cluster(), lease=CurrentLease(2, "backup x", "snapshot y", 0, 7)), {}, LeaseInUse, "backup x"),
     ],
@@ -110,11 +110,14 @@ def test_refusal_of_a_second_backup_names_the_job_and_no_node() -> None:
 def test_choice_explains_reason() -> None:
     survey = cluster(n2={"backup_priority": 3, "match_index": 8_000}, n3={"nobackup": True})
     found = rank_candidates(survey, ReplicaCriteria(last_used=2, failed=frozenset({2})))
-    behind = "does not lead, its last backup failed, backup_priority 3, 2,000 log entries behind, was the last one used"
+    behind = (
+        "is a follower, its last backup failed, backup_priority 3, 2,000 log entries behind, "
+        "was used for the previous backup"
+    )
     assert [(one.node_id, one.eligible, one.is_leader, one.reason) for one in found] == [
         (2, True, False, behind),
-        (1, True, True, "leads; another node would become the leader first"),
-        (3, False, False, "has the backup_priority `never`"),
+        (1, True, True, "is the leader; leadership would be transferred first"),
+        (3, False, False, "has backup_priority set to `never`"),
     ]
 
 
@@ -132,9 +135,9 @@ ONE = ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True),))
             1,
             "node 3 does not answer",
         ),
-        (ONE, ReplicaCriteria(), 1, "the only one that serves clients"),
+        (ONE, ReplicaCriteria(), 1, "the only node serving clients"),
         # It failed, and may have been restarted since.
-        (ONE, ReplicaCriteria(tried=frozenset({1})), 1, "node 1 has failed in this backup"),
+        (ONE, ReplicaCriteria(tried=frozenset({1})), 1, "node 1 already failed in this backup"),
         (cluster(n3={"healthy": False}), ReplicaCriteria(tried=frozenset({2})), 1, "node 3"),
         (cluster(), ReplicaCriteria(drain=DRAIN_NEVER), 2, "the request does not allow draining"),
     ],
@@ -153,7 +156,7 @@ def test_a_healthy_cluster_drains_the_replica() -> None:
 
 
 def test_choice_fails_if_no_eligible_replica_serves() -> None:
-    with pytest.raises(ClusterDegraded, match="node 1 has the backup_priority `never`"):
+    with pytest.raises(ClusterDegraded, match="node 1 has backup_priority set to `never`"):
         choose_replica(
             ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True, nobackup=True),)), ReplicaCriteria()
         )

@@ -1,5 +1,5 @@
-"""A backup under seeded disorder: failures, lost and late and doubled calls, cancels, lost leases,
-coordinators that die or stand still while what they have asked for still arrives.
+"""A backup under seeded faults: errors, lost, delayed and duplicated calls, cancellations, lost leases, and
+coordinators that crash or pause while their requests are still in flight.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def test_every_order_of_events_keeps_the_invariants() -> None:
         survived += len(world.coordinators) > 1 and world.job.state == JOB_STATE_SUCCEEDED
         settled += any(event.step == BackupStep.SETTLE for event in world.job.events)
         suspended += any("was suspended" in event.text for event in world.job.events)
-    # The disorder must reach every way a job can end, or it proves nothing.
+    # The injected faults must produce every possible outcome, or the simulation proves nothing.
     assert min(verdicts.values()) > 25
     assert elsewhere > 2
     assert late > 2

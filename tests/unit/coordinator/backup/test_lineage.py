@@ -71,7 +71,7 @@ def make_job_manifest(job_id: str, started_ms: int) -> Manifest:
         pytest.param(build_old_manifest(5), True, id="the id is the name"),
         pytest.param(build_manifest(FIRST_LINEAGE.derive_successor("c3", 20), LATER_INDEX), True, id="sibling"),
         pytest.param(build_manifest(RESTORED_LINEAGE, LATER_INDEX + 51), True, id="ahead of the log"),
-        pytest.param(make_job_manifest("unknown", 200), True, id="set back, and the log has grown again"),
+        pytest.param(make_job_manifest("unknown", 200), True, id="rolled back, and the log has grown again"),
     ],
 )
 def test_conflicting_snapshots_block_backup(snapshot: Manifest, is_conflict: bool) -> None:
@@ -99,7 +99,7 @@ def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, time
     open_repository(repository).publish_manifest(snapshot)
 
 
-@pytest.mark.parametrize(("cluster_id", "words"), [("lost", "another cluster"), ("c1", "ahead of its log")])
+@pytest.mark.parametrize(("cluster_id", "words"), [("lost", "another cluster"), ("c1", "ahead of the cluster's log")])
 async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     tmp_path: Path, cluster_id: str, words: str
 ) -> None:
@@ -189,7 +189,7 @@ async def test_archiver_and_backup_may_record_a_divergence_at_the_same_time() ->
 
 
 async def test_manifest_fields_come_from_one_read_and_are_refused_after_a_divergence() -> None:
-    """Each read costs the leader processor time at the end of every backup, while it serves clients."""
+    """Each read costs the leader CPU time at the end of every backup, while it serves clients."""
     checker = make_lineage_checker(InProcessCluster())
     with mock.patch.object(checker, "load_decisions", wraps=checker.load_decisions) as load_decisions:
         fields = await checker.build_manifest_fields()

@@ -1,4 +1,4 @@
-"""The classes of the failures of backup jobs."""
+"""Which backup failures are attributed to the replica."""
 
 from quiesce import reasons
 from quiesce.errors import NoAnswer, RepositoryFull

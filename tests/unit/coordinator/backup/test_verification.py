@@ -67,7 +67,7 @@ def test_snapshot_is_refused_without_majority() -> None:
         compare(2, A, make_replica_results(n1=B, n3="-")),
         compare(2, A, make_replica_results(n1=B, n3=C)),
         compare(2, A, make_replica_results(n1=A, n3=B, n4=B)),
-        # More than any other, and not a majority.
+        # A plurality is not a majority.
         compare(2, A, make_replica_results(n1=A, n3=B, n4=C)),
     ):
         assert outcome(judgement) == (False, (), ())
@@ -78,7 +78,7 @@ def test_snapshot_is_refused_without_majority() -> None:
 def test_unresponsive_replica_is_noted_and_does_not_block() -> None:
     judgement = compare(2, A, make_replica_results(n1="-", n3="-"))
     assert outcome(judgement) == (True, (), (2,))
-    assert judgement.notes == ("node 1 was not verified: why", "node 3 was not verified: why")
+    assert judgement.events == ("node 1 was not verified: why", "node 3 was not verified: why")
     assert outcome(compare(2, A, [])) == (True, (), (2,))
     assert outcome(compare(2, A, make_replica_results(n1="!", n3=A))) == (True, (1,), (2, 3))
     assert outcome(compare(2, A, make_replica_results(n1="!", n3=B))) == (False, (1,), ())
@@ -222,7 +222,7 @@ async def test_verification_returns_the_error_of_each_node(cluster: BackupCluste
     results = await collect_content_ids(cluster)
     assert results[1] == ReplicaContentId(1, reason=damage.message(), damaged=True)
     assert not results[3].damaged
-    assert "no checkpoint" in results[3].reason
+    assert "cannot find the checkpoint" in results[3].reason
     assert "KeyError" in (await collect_content_ids(cluster))[1].reason
 
 
@@ -238,7 +238,7 @@ async def test_verification_does_not_wait_for_stuck_node(cluster: BackupCluster)
     cluster.hooks["compute_content_id"] = lambda node_id, _: node_id == 3 and hang()
     results = await collect_content_ids(cluster, within_s=0.3)
     assert results[1].content_id
-    assert "not waited for any longer" in results[3].reason
+    assert "timed out after reading" in results[3].reason
 
 
 async def test_equal_digests_confirm_a_snapshot_and_no_node_reads() -> None:

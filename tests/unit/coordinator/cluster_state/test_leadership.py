@@ -1,4 +1,4 @@
-"""Which of several coordinators leads."""
+"""Leader election and fencing among coordinators."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_lease_is_acquired_after_full_ttl_without_renewal() -> None:
     assert not watch.can_acquire(beat, 11_000)
     assert not watch.can_acquire(beat, 11_999)
     assert watch.can_acquire(beat, 12_000)
-    # Another holder's first beat may look like the last of the one before.
+    # A new term counts as a renewal, even if the heartbeat counter is unchanged.
     assert not watch.can_acquire(replace(beat, term=4), 12_001)
 
 
@@ -39,7 +39,7 @@ def test_released_or_own_lease_is_acquired_at_once() -> None:
 
 
 class Candidates:
-    """Coordinators over one cluster, with a clock that each reads its own way."""
+    """Coordinators that share a cluster. Each has its own clock offset."""
 
     def __init__(self) -> None:
         self.cluster = InProcessCluster()
@@ -86,7 +86,7 @@ async def test_standby_takes_over_when_leader_dies() -> None:
     await asyncio.wait_for(other.gained.wait(), 5)
     assert other.is_leader
     assert not one.is_leader
-    # The one before comes back, and waits.
+    # The former leader restarts as a follower.
     again = candidates.start("one")
     await asyncio.sleep(0.3)
     assert (again.is_leader, other.is_leader) == (False, True)
@@ -115,7 +115,7 @@ async def test_restarted_leader_reacquires_lease_at_once() -> None:
 async def test_paused_coordinator_is_fenced() -> None:
     candidates = Candidates()
     notes = DocumentStore(candidates.cluster.async_client, NOTES)
-    # It neither renews its lease nor sees it end, like one whose clock stands still with it.
+    # With this TTL it neither renews its lease nor sees it expire, like a paused process whose clock stopped.
     one = candidates.start("one", ttl_ms=3_600_000)
     await asyncio.wait_for(one.gained.wait(), 5)
     await notes.ensure_class()

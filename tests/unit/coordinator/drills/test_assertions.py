@@ -1,4 +1,4 @@
-"""An assertion is true only if it says so, and its failure shows no values."""
+"""A drill assertion passes only if its query returns true, and a failure never reveals record values."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
         ("SELECT count(*) > 0 FROM V", "it is false"),
         ("SELECT total > 0 FROM Order", "it is false"),
         ("SELECT true FROM V", "it returns no row"),
-        ("SELECT count(*) FROM Order", "it returns other values"),
-        ("SELECT missing FROM Order", "it returns other values"),
-        ("SELECT FROM Order", "it returns other values"),
+        ("SELECT count(*) FROM Order", "it must return only true or false"),
+        ("SELECT missing FROM Order", "it must return only true or false"),
+        ("SELECT FROM Order", "it must return only true or false"),
         ("SELECT count(*) > 0 FROM Missing", "it fails with UnknownClass"),
         ("SELECT name.asInteger() > 0 FROM Order", "it fails with UnfitValue"),
         ("DELETE FROM Order", "it fails with InvalidRequest"),

@@ -1,4 +1,4 @@
-"""Drills with their client and policies, on the cluster in one process, by a clock that the test moves."""
+"""Restore drills with their client and policies, on an in-process cluster with a fake clock."""
 
 from __future__ import annotations
 
@@ -259,7 +259,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     following = Coordinator(coordinator.cluster, repository, name)
     following.time_ms = START + HOUR + 10
     await following.start()
-    # Without a look at the list of jobs, which could hide that the leader has missed the orphan.
+    # Do not list the jobs yet, because that could hide that the leader missed the orphaned drill.
     await async_until(following.verified)
     await wait_for_outcomes(following, ["succeeded"])
     assert not policy_to_message((await following.policy()), UpkeepResults(), START).alarm

@@ -223,10 +223,10 @@ async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, a
 @pytest.mark.parametrize(
     ("counts", "check", "text"),
     [
-        ({"people": 9}, {}, "database people has 9 records, and 10 in the snapshot"),
-        ({}, {}, "database people is not there"),
-        ({"people": 10, "more": 0}, {}, "there is a database more"),
-        (RECORDS, {"content_id": "bad"}, "the content id is bad, and"),
+        ({"people": 9}, {}, "database people has 9 records, but the snapshot has 10"),
+        ({}, {}, "database people is missing"),
+        ({"people": 10, "more": 0}, {}, "database more exists, but is not in the snapshot"),
+        (RECORDS, {"content_id": "bad"}, "the content id is bad, but"),
         (RECORDS, {"records": {"people": 1}}, "database people has 1"),
         (RECORDS, {"first_finding": "index x: gone", "finding_count": 3}, "index x: gone, and 2 more"),
     ],
@@ -255,7 +255,7 @@ async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(locat
         steps.cluster.check_result = replace(steps.cluster.check_result, content_id="bad")
     drill = await steps.run()
     assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False] * is_damaged)
-    text = "step assert: assertion 2 on database `people`: it is false. 2 of 3 assertions have failed"
+    text = "step `assert`: assertion 2 on database `people`: it is false. 2 of 3 assertions failed"
     assert (text in str(build_job_error(drill))) is not is_damaged
 
 

@@ -41,7 +41,7 @@ def test_main_repository_and_severity_of_a_lost_default(
     assert conditions[ConditionKind.REPOSITORY_UNUSABLE].severity is severity
 
 
-@pytest.mark.parametrize(("damaged", "remedy"), [("default", "Its backup starts"), ("far", "This copy gets")])
+@pytest.mark.parametrize(("damaged", "remedy"), [("default", "A backup starts"), ("far", "copied again")])
 def test_only_a_hole_in_the_first_repository_announces_a_backup(damaged: str, remedy: str) -> None:
     windows = {name: WindowState(name, 0) for name in ("default", "far")}
     windows[damaged] = WindowState(damaged, 0, needs_snapshot=True, loss=Period(1, 2, "deleted"))

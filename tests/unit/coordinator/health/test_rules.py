@@ -55,7 +55,7 @@ def test_scrub_is_overdue_by_the_clock_of_its_node() -> None:
     assert [*find_problems(damaged)] == [ConditionKind.NODE_DAMAGED]
 
 
-def test_only_a_snapshot_ends_too_old() -> None:
+def test_pausing_or_rescheduling_does_not_clear_snapshot_too_old() -> None:
     old = make_policy(NOW_MS - 3 * DAY_MS)
     paused = old.with_runs(RunKind.BACKUP, table=old.backups.table.pause())
     rescheduled = old.with_spec(make_spec("p", every_ms=HOUR_MS), NOW_MS, "schedule")
@@ -99,7 +99,7 @@ def test_unread_state_is_an_error() -> None:
     assert find_problems(policies=None, read_error=NO_ANSWER)[ConditionKind.STATE_UNKNOWN].severity is Severity.ERROR
 
 
-def test_scheduled_drills_are_not_asked_for() -> None:
+def test_remedy_does_not_suggest_an_existing_drill_schedule() -> None:
     policy = make_policy(drill={"every_ms": 7 * DAY_MS}).with_runs(RunKind.DRILL, last_success_ms=0)
     assert not find_problems(policies=[policy])
     overdue = find_problems(policies=[policy], now_ms=NOW_MS + 9 * DAY_MS)[ConditionKind.DRILL_OVERDUE]
@@ -181,7 +181,9 @@ def test_backup_that_waits_for_an_outage_is_reported(elapsed_ms: int, problem: s
         (-1, -1, {ConditionKind.AUTHORITY_EXPIRES: Severity.ERROR}),
     ],
 )
-def test_earliest_link_is_named(certificate_days: int, authority_days: int, expected: dict[str, Severity]) -> None:
+def test_first_certificate_to_expire_in_the_chain_is_reported(
+    certificate_days: int, authority_days: int, expected: dict[str, Severity]
+) -> None:
     expiry = CertificateExpiry("daemon", NOW_MS + certificate_days * DAY_MS, NOW_MS + authority_days * DAY_MS)._asdict()
     for conditions in (find_problems(expiry), find_problems(coordinators=[CoordinatorStatus(answers=True, **expiry)])):
         assert {kind: condition.severity for kind, condition in conditions.items()} == expected
@@ -197,9 +199,9 @@ def test_drain_of_a_backup_is_no_condition_for_six_hours() -> None:
 @pytest.mark.parametrize(
     ("disk", "expected"),
     [
-        ({"pending_ms": 1_500}, "The disk of node 2 hangs."),
+        ({"pending_ms": 1_500}, "The disk of node 2 is not responding."),
         ({"slow": True, "fsync_ms": 2_000, "pending_ms": 1_500}, "The disk of node 2 is slow."),
-        ({"slow": True, "fsync_ms": 50}, "Node 2 runs, but does not answer node 1."),
+        ({"slow": True, "fsync_ms": 50}, "Node 2 is running, but the leader (node 1) cannot reach it."),
     ],
 )
 def test_disk_is_blamed_if_it_explains_a_silent_node(disk: dict[str, Any], expected: str) -> None:

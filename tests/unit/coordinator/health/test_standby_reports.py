@@ -130,7 +130,7 @@ async def test_demotion_needs_a_new_report_from_one_standby_that_has_caught_up(p
     primary.time_ms += 1
     check = SwitchoverCheck(primary.context, primary.queue, POLICY, LAST_CHANGE)
     await primary.advance()
-    with raises_error(reasons.switchover_not_ready, match="a has sent no new report"):
+    with raises_error(reasons.switchover_not_ready, match="a has not sent a new report"):
         await check.wait_until_ready(0)
     primary.report("a", position=ChangePosition(49))
     await primary.advance()

@@ -1,4 +1,4 @@
-"""What a coordinator shows of its policies and jobs."""
+"""The coordinator's metrics for policies and jobs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ PROVEN = BackupPolicy(
     replace(RUNS, last_success_ms=NOW - HOUR),
     drills=replace(RUNS, last_success_ms=NOW - 2 * HOUR),
 )
-# Of a clock that was set back since.
+# The last success is in the future, because the clock was moved back afterwards.
 AHEAD = BackupPolicy(
     make_spec("ahead", every_ms=HOUR, drill={"every_ms": HOUR}),
     replace(RUNS, last_success_ms=NOW + HOUR),
@@ -90,6 +90,8 @@ def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None
         return tuple(values(shown, name)["nightly"] / 3_600 for name in names)  # type: ignore[return-value]
 
     assert [overdue(policy, hours) for hours in (0, 13, 14, 24, 92)] == [(0, 0), (0, 0), (0, 0), (10, 0), (78, 4)]
+    # Resuming a policy that is not paused must not silence its alarms.
+    assert overdue(policy.resume(created + 92 * HOUR), 92) == (78, 4)
     succeeded = policy.with_runs(RunKind.BACKUP, last_success_ms=created + 15 * HOUR)
     assert overdue(succeeded, 38) == (0, 0)
     assert overdue(succeeded, 39) == (1, 0)
@@ -124,7 +126,7 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
         assert values(shown, "jobs") == {"running": 0, "succeeded": len(backups), "failed": 0, "cancelled": 0}
 
     await check(is_diverged=True)
-    # Without the cluster, its last answers count.
+    # While the cluster is unreachable, the last known state is reported.
     list_backups.side_effect, cluster.fail["scan_packed"] = NoLeader(), [NoLeader()] * 1_000
     await check(is_diverged=True, is_reachable=False)
     list_backups.side_effect = None

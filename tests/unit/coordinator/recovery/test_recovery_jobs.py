@@ -61,7 +61,7 @@ class World(InProcessCluster):
     async def choose_snapshot(self, request: RecoverRequest, *_: object) -> None:
         request.snapshot_id = request.snapshot_id or f"s{next(self._ids)}"
 
-    async def run(self, job: Job, _: object, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
+    async def run(self, job: Job, document: object, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
         queue: asyncio.Queue[Job | Recovery | JobProgress | None] = asyncio.Queue()
         assert not job.id or PRINCIPAL.get() == OWN_WORK
         self.attempts.append((copy.deepcopy(job), queue))
@@ -97,7 +97,7 @@ class World(InProcessCluster):
         ]
 
     async def start_coordinator(self) -> tuple[Services, asyncio.Task[None]]:
-        """Start one that leads at once. The previous one does not notice, as if it stood still."""
+        """Start a coordinator that leads immediately. The previous leader does not notice, as if it were paused."""
         client = self.connect()
         processes = cast("Any", self)
         leadership = Leadership(client, holder="me", address="me:1", clock_ms=lambda: 0, ttl_ms=1 << 40)
@@ -160,7 +160,7 @@ async def test_takeover_fences_the_old_attempt_and_publishes_once(published: boo
     assert (job.state, job.attempts, len(world.attempts)) == (jobs_pb2.JOB_STATE_SUCCEEDED, 2, 1 if published else 2)
 
 
-async def test_job_that_ends_each_coordinator_is_given_up() -> None:
+async def test_recovery_fails_after_too_many_takeovers() -> None:
     world = World()
     service, leader = await world.start_coordinator()
     call_run(service).add_done_callback(lambda call: call.exception())
@@ -235,7 +235,7 @@ async def test_published_database_is_a_success_whatever_the_process_says(end: Jo
     assert len(world.attempts) == 1
 
 
-async def test_whole_database_starts_again_after_the_cluster_was_away() -> None:
+async def test_database_recovery_restarts_after_a_cluster_outage() -> None:
     world = World()
     service, _ = await world.start_coordinator()
     call = call_run(service)
@@ -264,7 +264,7 @@ async def test_requests_are_repeatable_and_exclude_each_other() -> None:
     await world.direct(1)
     with raises_error(reasons.request_id_reused):
         await call_run(service, request_id="a", replace=True)
-    with raises_error(reasons.recovery_refused, match="writes database `shop`"):
+    with raises_error(reasons.recovery_refused, match="is already writing to database `shop`"):
         await call_run(service, database="other", target_database="shop")
     await world.direct(1, SUCCESS)
     assert (await calls[0])[-1] == (await calls[1])[-1]

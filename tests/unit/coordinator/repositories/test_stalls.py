@@ -160,7 +160,7 @@ async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount
     mount.hang(site.there)
     await site.run_due_copies()
     state = await site.result()
-    assert (state.failures, "has not answered" in state.error) == (1, True)
+    assert (state.failures, "has not responded" in state.error) == (1, True)
 
 
 async def test_new_repository_that_hangs_is_not_reported_as_missing(tmp_path: Path, mount: HangingMount) -> None:

@@ -77,7 +77,7 @@ async def test_changes_stay_if_they_are_in_the_window_or_needed(
     assert archive.list_groups()[0] == first_group
 
 
-async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: Path) -> None:
+async def test_abandoned_archive_is_deleted_after_its_last_snapshot(tmp_path: Path) -> None:
     coordinator, archive = await start(tmp_path, 0, [5, 40], keep_last=2)
     later_ms = max(clock_ms(), START_MS) + ABANDONED_ARCHIVE_MS + HOUR
     coordinator.time_ms = later_ms

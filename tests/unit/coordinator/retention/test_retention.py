@@ -78,7 +78,7 @@ async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple
     assert list((await snapshots.explain("s3")).proto.decision.reasons) == ["last 2 of 2"]
     assert list((await snapshots.explain("s1")).proto.decision.reasons) == ["pinned: the auditors look at it (ann)"]
     assert not (await snapshots.explain("s0")).proto.decision.keep
-    assert "only an operator" in (await snapshots.explain("by-hand")).proto.decision.reasons[0]
+    assert "only be deleted manually" in (await snapshots.explain("by-hand")).proto.decision.reasons[0]
     assert "another cluster" in (await snapshots.explain("elsewhere")).proto.decision.reasons[0]
 
     applied = await client.apply("nightly")
@@ -130,7 +130,7 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncReten
     coordinator, client = running
     offsite = await add_second_site(coordinator, tmp_path)
     assert (await client.apply("nightly")).removed == ["s0"]
-    assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).proto.decision.reasons[0]
+    assert "until it is copied" in (await coordinator.snapshots.explain("s1")).proto.decision.reasons[0]
     await coordinator.run_due_retention()
     done = CopyState(offsite, "s2", (START + 2 * HOUR) // 1_000)
     await coordinator.policies.update_policy("nightly", lambda policy: policy.with_copy_state(done))
@@ -138,7 +138,9 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncReten
     assert coordinator.snapshot_ids() == ["s2"]
 
 
-async def test_the_wait_for_a_copy_ends(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
+async def test_retention_stops_waiting_for_an_overdue_copy(
+    running: tuple[Coordinator, AsyncRetention], tmp_path: Path
+) -> None:
     coordinator, client = running
     await add_second_site(coordinator, tmp_path)
     coordinator.time_ms = START + HOUR + COPY_WAIT_DAYS * DAY_MS - 1
@@ -264,7 +266,7 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, A
     ):
         with raises_error(reasons.snapshot_pinned, match="a restore"):
             await coordinator.snapshots.delete("s0", force=True)
-        # Of no use against who reads it.
+        # Unpinning does not remove a reader's pin.
         assert await coordinator.snapshots.unpin("s0") == 0
         with raises_error(reasons.snapshot_pinned):
             await coordinator.snapshots.delete("s0", force=True)
@@ -391,7 +393,7 @@ def test_keep_last_keeps_newest_snapshots():
 
 
 def test_the_last_snapshot_of_each_day_stays():
-    # At noon: the days before have 24 each, and their last is at 23:00.
+    # It is noon, and the last snapshot of each earlier day is from 23:00: 13 and 37 hours ago.
     assert plan_kept_ids(make_regular_snapshots(HOUR, 100), make_rules(daily=3)) == {"0", "13", "37"}
 
 
@@ -406,7 +408,7 @@ def test_snapshots_of_one_database_do_not_replace_those_of_all() -> None:
         RetentionCandidate("0", NOW - 4 * HOUR),
     ]
     assert plan_kept_ids(snapshots, make_rules(keep_last=1)) == {"4", "2", "1"}
-    # Those of all replace those of one.
+    # A snapshot of all databases supersedes partial snapshots.
     assert plan_kept_ids([RetentionCandidate("new", NOW + 1), *snapshots], make_rules(keep_last=1)) == {"new"}
     verified = [*snapshots[:4], RetentionCandidate("0", NOW - 4 * HOUR, verified_ms=1)]
     assert plan_kept_ids(verified, make_rules(keep_last=1)) == {"4", "2", "1", "0"}
@@ -488,7 +490,7 @@ def test_pin_keeps_snapshot_with_reason():
     )
     assert decisions[4].keep
     assert decisions[4].reasons == ["pinned: before the migration"]
-    assert decisions[3].reasons == ["no rule of the policy keeps it"]
+    assert decisions[3].reasons == ["no retention rule keeps it"]
 
 
 def test_decision_lists_all_reasons():
@@ -539,7 +541,7 @@ def test_manual_runs_change_no_decision_about_scheduled_snapshots(scheduled_at, 
 
 @given(moments, rules, st.data())
 def test_removing_expired_snapshots_changes_no_other_decision(at, promised, data):
-    """So a crash between two removals leaves what the plan wanted, and the plan made anew agrees."""
+    """This makes a crash between two deletions safe, because a new plan keeps the same snapshots."""
     snapshots = [RetentionCandidate(str(n), moment, manual=n % 3 == 0) for n, moment in enumerate(at)]
     before = plan_kept_ids(snapshots, promised)
     gone = (
@@ -552,7 +554,7 @@ def test_removing_expired_snapshots_changes_no_other_decision(at, promised, data
 
 @given(moments, rules, st.integers(1, 30 * DAY))
 def test_expired_snapshot_is_not_needed_by_later_plan(at, promised, later_ms):
-    """Applying the plan now and then again later keeps what applying it only later would have kept of the periods."""
+    """Applying retention early never deletes a snapshot that a later plan would keep."""
     snapshots = [RetentionCandidate(str(n), moment) for n, moment in enumerate(at)]
     now_kept = {one.snapshot_id for one in plan_retention(snapshots, promised, {}, NOW) if one.keep}
     alone = {one.snapshot_id for one in plan_retention(snapshots, promised, {}, NOW + later_ms) if one.keep}

@@ -1,4 +1,4 @@
-"""Two years of schedules with a clock that the test holds."""
+"""Schedules under a fake clock, including two-year comparisons with a reference implementation."""
 
 from __future__ import annotations
 
@@ -78,10 +78,10 @@ def test_an_interval_counts_from_its_anchor():
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: Cron("30 2 * *"), "not a cron expression"),
+        (lambda: Cron("30 2 * *"), "not a valid cron expression"),
         (lambda: Cron("61 2 * * *"), "61 2"),
         (lambda: Cron("0 0 30 2 *"), "0 0 30 2"),
-        (lambda: Cron("@dayly"), "not a cron expression"),
+        (lambda: Cron("@dayly"), "not a valid cron expression"),
         (lambda: Cron("30 2 * * *", "Berlin"), "Berlin"),
         (lambda: Cron("30 2 * * *", "../etc/passwd"), "passwd"),
         (lambda: FixedInterval(59_000), "minute"),
@@ -112,7 +112,7 @@ HOURLY = Schedule("hourly", FixedInterval(HOUR), retry=RunRetry(attempts=2, firs
 
 def test_overlap_modes_skip_wait_and_cancel():
     for overlap, wanted in [
-        (policies_pb2.OVERLAP_SKIP, [SkipRuns(2 * HOUR, 2 * HOUR, "the previous run has not ended")]),
+        (policies_pb2.OVERLAP_SKIP, [SkipRuns(2 * HOUR, 2 * HOUR, "the previous run is still in progress")]),
         (policies_pb2.OVERLAP_WAIT, []),
         (policies_pb2.OVERLAP_CANCEL, [CancelRun("the next run is due")]),
     ]:
@@ -265,7 +265,7 @@ DAY = 24 * HOUR
 EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - a wall calendar, which is in no zone
 FIRST = datetime(2026, 1, 1, tzinfo=UTC)
 LAST = datetime(2028, 1, 1, tzinfo=UTC)
-# Offsets change at whole quarter hours, in UTC as on the wall.
+# Minutes per quarter hour. Offsets change only on quarter hours, in both UTC and local time.
 QUARTER = 15
 
 ZONES = {
@@ -302,12 +302,12 @@ def unix_ms(at: datetime) -> int:
 
 @dataclass(frozen=True)
 class Wall:
-    """Which quarter hours of UTC show a quarter hour of the wall, and where the wall clock jumped forward."""
+    """A time zone's wall clock. `shown` maps each local quarter hour to the UTC quarter hours in which it occurs."""
 
     shown: dict[int, list[int]]
-    # In UTC quarters: the first one after each gap, by each quarter of the wall that was left out.
+    # Maps each skipped local quarter hour to the first UTC quarter hour after the gap.
     after_gap: dict[int, int]
-    # Of both kinds.
+    # The UTC quarter hours at which the clock jumps forward or back.
     changes: list[int]
 
 
@@ -374,7 +374,7 @@ def iterate_cron_matches(expression: str) -> Iterator[int]:
 def compute_reference_times(expression: str, zone: str) -> list[int]:
     """Return when the expression is due within the two years, in Unix milliseconds."""
     clock = wall(zone)
-    # cron(8): what runs at a set time, and not by `*`, is made up for once and does not come twice.
+    # As in cron(8), a job with a fixed time (no `*`) runs exactly once even if that time is skipped or repeated.
     at_a_set_time = not any(field.startswith("*") for field in expression.split()[:2])
     due = set[int]()
     for at in iterate_cron_matches(expression):
@@ -391,7 +391,7 @@ def compute_reference_times(expression: str, zone: str) -> list[int]:
 def test_reference_handles_dst_changes(zone: str) -> None:
     changes = wall(zone).changes
     assert len(changes) == (4 if zone in CHANGING else 0)
-    # It would judge nothing if it knew of no minute that is left out, and of none that comes twice.
+    # The reference is only useful if it includes both skipped and repeated times.
     if zone in CHANGING:
         assert any(len(quarters) == 2 for quarters in wall(zone).shown.values())
         assert wall(zone).after_gap
@@ -416,7 +416,7 @@ def test_next_and_previous_times_are_correct_around_dst_changes(expression: str,
     timing = Cron(expression, zone)
     for change in wall(zone).changes:
         around = change * QUARTER * MINUTE
-        # In the middle of a minute, and on it; odd steps, so that over both sides each minute of the hour comes by.
+        # Test times on and between minute boundaries, with uneven steps to cover different minutes of the hour.
         for at in (*range(around - 3 * HOUR, around + 3 * HOUR, 7 * MINUTE), *range(around - 1, around + HOUR, 61_000)):
             place = bisect.bisect_right(due, at)
             if 0 < place < len(due):
@@ -459,7 +459,7 @@ def test_jitter_moves_every_run_by_the_same_time(zone: str) -> None:
     assert len(offsets) > 15
 
 
-# --- what runs, when a coordinator is there, is away, or is still at the run before
+# --- coordinator outages and overlapping runs
 
 
 @dataclass(frozen=True)
@@ -474,7 +474,7 @@ class Scenario:
     cancel_ms: int = 3 * MINUTE
 
     def looked_at(self, unix_ms: int) -> int:
-        """When the coordinator sees what happens at a time."""
+        """Return when the coordinator notices an event: immediately, or at the end of an outage."""
         return next((until for start, until in self.away if start <= unix_ms < until), unix_ms)
 
 
@@ -483,7 +483,7 @@ def make_scenario(zone: str, longest_ms: int, seed: int) -> Scenario:
     away = []
     for change in wall(zone).changes or [int(FIRST.timestamp()) // 60 // QUARTER + 9_000]:
         at = change * QUARTER * MINUTE
-        # Over the change; at its very moment; some days later for a day and a half.
+        # One outage spans the DST change or starts exactly at it. Another starts five days later.
         start = at - rng.choice([0, 1, 2 * HOUR])
         away.append((start, at + rng.choice([MINUTE, 2 * HOUR, 5 * HOUR])))
         away.append((at + 5 * DAY, at + 5 * DAY + 36 * HOUR))
@@ -499,7 +499,7 @@ def make_scenario(zone: str, longest_ms: int, seed: int) -> Scenario:
 def simulate_reference(
     due: list[int], life: Scenario, overlap: policies_pb2.Overlap.ValueType, missed: policies_pb2.Missed.ValueType
 ) -> list[tuple[int, int]]:
-    """Return (when, of which moment) each run begins, by what docs/guide/backups.md says and nothing else."""
+    """Return (start time, due time) for each run, based only on the rules in docs/guide/backups.md."""
     runs = list[tuple[int, int]]()
     end = 0
     waiting = 0
@@ -531,7 +531,7 @@ def simulate_reference(
 
 
 def simulate_scenario(plan: Schedule, life: Scenario) -> tuple[list[tuple[int, int]], set[int]]:
-    """Let a timetable live, looking when it asks to and when a run ends; return its runs, and what it skipped."""
+    """Tick a timetable at each wake-up time and after each run. Return its runs and the skipped due times."""
     table = Timetable(unix_ms(FIRST) - 1)
     now = unix_ms(FIRST) - 1
     end = 0
@@ -584,7 +584,7 @@ def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
         life = make_scenario(zone, longest_ms, seed=number)
         runs, skipped = simulate_scenario(Schedule("p", Cron(expression, zone), overlap=overlap, missed=missed), life)
         assert runs == simulate_reference(due, life, overlap, missed)
-        # Nothing is forgotten without a word, but what was still to be decided when the two years were over.
+        # Every due time is run or reported as skipped, except for those still undecided at the end.
         left = set(due) - skipped - {moment for _, moment in runs}
         assert left <= set(due[-40:])
         assert len(runs) > len(due) / 8
@@ -612,7 +612,7 @@ def test_two_years_of_failures_are_retried_as_configured_and_raise_alarms() -> N
     expected = list[tuple[int, int]]()
     expected_alarms = list[int]()
     for moment in due:
-        # Where the nights before have failed altogether, one more failure is one too many: it waits for the next night.
+        # After a night on which all attempts failed, another failure raises the alarm without any retries.
         for attempt in range(4):
             expected.append((moment, attempt))
             if attempt >= failing[moment]:

@@ -1,4 +1,4 @@
-"""Copies of a policy's snapshots in other repositories: real directories, a clock that stands."""
+"""Copying a policy's snapshots to other repositories, with real directories and a fake clock."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_a_file_system_that_is_not_mounted_gets_no_copies(site: CopierFixt
     site.there.mkdir()
     await site.backup(20)
     await site.run_due_copies()
-    assert "mount it" in (await site.result()).error
+    assert "file system is mounted" in (await site.result()).error
     assert list(site.there.iterdir()) == []
 
 
@@ -109,7 +109,7 @@ async def test_an_accepted_new_target_gets_all_snapshots_at_once(site: CopierFix
     assert not (await site.run_due_copies()).failures, "nothing is due"
 
 
-async def test_a_backup_ends_the_pause_after_a_failure(site: CopierFixture) -> None:
+async def test_new_backup_resets_the_copy_backoff(site: CopierFixture) -> None:
     snapshot_id = await site.backup(10)
     site.there.write_text("not a directory")
     await site.run_due_copies()

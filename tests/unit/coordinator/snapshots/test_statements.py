@@ -26,7 +26,7 @@ from tests.support.nodes.changes import set_change_log
 
 
 class World:
-    """The repository of a coordinator. The archiver writes after so many requests."""
+    """A coordinator's repository. The archive is flushed after `requests_until_flush` requests."""
 
     location = "here"
 
@@ -106,7 +106,7 @@ async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> Non
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
     with raises_error(reasons.archive_behind):
         await world.resolve_undo(statement_id)
-    assert "has not got the later changes" in (await read_history()).warnings[0]
+    assert "waiting for the latest changes to be archived" in (await read_history()).warnings[0]
     with raises_error(reasons.no_archive):
         await world.resolve_undo(statement_id, "c2")
     world.site.cluster.hooks["repository"] = lambda: asyncio.sleep(3_600)

@@ -90,7 +90,7 @@ def test_a_relative_path_is_for_this_machine_only(tmp_path: Path, monkeypatch: p
     assert resolve_local_path("./18:00") == tmp_path / "18:00"
     assert resolve_local_path("~/b") == Path("/home/ada/b")
     for address in ("b", "./b", "~/b"):
-        with pytest.raises(UnsupportedAddress, match="not an absolute path"):
+        with pytest.raises(UnsupportedAddress, match="must be an absolute path"):
             resolve_shared_path(address)
     with pytest.raises(UnsupportedAddress, match="home directory"):
         resolve_local_path("~nobody-of-that-name/b")

@@ -1,4 +1,4 @@
-"""What keeps records from being imported is found before anything is visible: all of it, or skipped and listed."""
+"""An import finds invalid records before any data is visible. It then either fails, or skips and lists them."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ async def test_conflicting_records_are_skipped_and_their_links_dangle(
     report = await import_database(cluster.async_client, path, "x", SKIP, progress=told)
     assert sorted(cluster.databases["x"].records) == [(14, 0), (14, 1)]
     assert [(one.record, one.section) for one in told.passed_over] == [("#15:1", "records"), ("#15:2", "records")]
-    assert "belongs to #14:0" in told.passed_over[0].reason
+    assert "is already used by #14:0" in told.passed_over[0].reason
     text = path.read_bytes()
     assert text[told.passed_over[1].byte :].startswith(b'{"@type":"d","@rid":"#15:2"')
     assert [str(one) for one in report.dangling_listed] == ["#14:0 next -> #15:1"]
@@ -303,14 +303,14 @@ async def test_import_counts_omitted_records(file: Path, dry_run: bool) -> None:
     # One of `internal` is the schema of OrientDB.
     assert report.left_out == {"internal": 2, "index": 1, "b": 2}
     assert (report.records, report.engine_records) == (1, 3)
-    assert "1 key of blobs left out: a blob has nothing but its value" in report.notes
+    assert "dropped 1 key from blobs, because a blob stores only its value" in report.notes
 
 
 def test_import_command_reports_omitted_records(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["import", str(file), "--database", "x", "--dry-run", "--cluster", InProcessCluster().addresses]
     assert run(arguments) == 0
     said = capsys.readouterr().out
-    assert "3 internal records of OrientDB would not be imported: 2 of `internal`, 1 of `index`." in said
+    assert "3 internal OrientDB records would not be imported: 2 of `internal`, 1 of `index`." in said
     assert run([*arguments, "--output", "json"]) == 0
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["left_out"] == {"internal": 2, "index": 1}
 
@@ -328,9 +328,9 @@ async def test_export_counts_omitted_records(tmp_path: Path) -> None:
     options = ExportOptions(exclude_clusters=frozenset({"drafts"}))
     report = await export_database(cluster.async_client.raw, "x", tmp_path / "x.json.gz", options=options)
     assert report.left_out == {"internal": 2, "drafts": 1}
-    assert [note for note in report.notes if "no import takes" in note] == [
-        "no import takes the records of the cluster `internal`, because it is OrientDB's own",
-        "no import takes the records of the cluster `index`, because it is OrientDB's own",
+    assert [note for note in report.notes if "imports will skip" in note] == [
+        "imports will skip the records of record cluster `internal`, because OrientDB uses it internally",
+        "imports will skip the records of record cluster `index`, because OrientDB uses it internally",
     ]
 
 
@@ -342,7 +342,7 @@ def round_trip_body(body: bytes) -> bytes:
     text = format_record(record)
     back = parse_record(text, 0)
     assert back[:4] == (14, 3, 7, DOCUMENT)
-    # The fast way takes it alike, or leaves it to the slow one.
+    # The native parser either gives the same result, or leaves the record to the Python parser.
     rows, *_ = cut_records(text + b"]", 0, 0, True, 1, DOCUMENT)
     assert rows in ([], [tuple(back)])
     return back.body
@@ -355,7 +355,7 @@ def test_any_document_survives_round_trip(document: Document) -> None:
     body = encode_document(document)
     back = round_trip_body(body)
     assert typed(decode_document(back)) == typed(document)
-    # What is written again is what was exported, so a second way changes nothing either.
+    # Encoding the result gives the original body, and a second round trip changes nothing.
     assert encode_document(decode_document(back)) == body
     assert round_trip_body(back) == back
 

@@ -1,4 +1,4 @@
-"""An import names what works in OrientDB and not here, and keeps the time zone of the database."""
+"""An import reports the OrientDB features that have no effect in Quiesce, and keeps the database time zone."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_report_names_inactive_features(export: Path, dry_run: bool) -> No
     notes = "\n".join(report.notes)
     for text in (
         "ORestricted has no effect on Note:", "stored functions", "(OTriggered) of Alarm", "sequences", "nn (Note)",
-        "Lucene indexes cannot be searched: Note.text", "password of a new OUser", "Item.number", "--time-zone",
+        "Lucene indexes cannot be searched: Note.text", "new OUser passwords", "Item.number", "--time-zone",
     ):  # fmt: skip
         assert text in notes
     for text in ("Item.at", "Item.id", "Item.lang", "OSchedule"):

@@ -1,4 +1,4 @@
-"""Where record ids change every link follows: shown by the names at both ends, not by ids."""
+"""When record ids change, every link is remapped. The tests identify linked records by name instead of by id."""
 
 from __future__ import annotations
 
@@ -138,14 +138,14 @@ async def test_links_of_every_form_are_remapped(cluster: InProcessCluster, tmp_p
     two = RID(4, 1)
     end = RID(5, 0)
     assert report.moved_clusters == {14: 4, 15: 5}
-    # Text stays what it is, in a STRING as in a field of no type.
+    # Strings are not remapped, either in a STRING property or in an untyped field.
     assert (found[one]["code"], found[end]["words"]["text"]) == ("#15:9", "#15:9")
     assert found[one]["next"] == end
     assert found[one]["inside"]["to"] == end
     assert found[one]["many"][0]["to"] == found[one]["many"][1]["deep"][0]["to"] == end
     assert list(found[two]["list"]) == [one, None, end]
     assert (set(found[two]["set"]), list(found[two]["bag"])) == ({one}, [one, one])
-    # What leads nowhere still does, to an id that no record has or will have.
+    # A dangling link stays dangling, and its target id is never assigned.
     assert found[two]["map"]["k"] == end
     gone = found[two]["map"]["gone"]
     assert gone not in found
@@ -189,7 +189,7 @@ async def test_disabled_link_migration_is_reported(cluster: InProcessCluster, tm
         cluster.async_client, path, "x", ImportOptions(preserve_rids=False, migrate_links=False)
     )
     assert cluster.databases["x"].records[14, 0].body == b'{"@class":"A","next":"#14:5","@fieldTypes":"next=x"}'
-    assert any("may lead to other records" in note for note in report.notes)
+    assert any("may point to the wrong records" in note for note in report.notes)
 
 
 async def test_rid_mapping_can_be_stored(cluster: InProcessCluster, tmp_path: Path) -> None:
@@ -334,7 +334,7 @@ def test_known_records_exclude_unlisted_clusters() -> None:
     rids.close()
     known = KnownRecords(rids.get_position_runs([2, 3]), frozenset(), set())
     records = [ExportedRecord(14, 0, 1, DOCUMENT_KIND, b'{"a":"#%d:1"}' % cluster, 0) for cluster in (1, 2, 3)]
-    assert known.look(records, DOCUMENT_KIND, False) == (1, [0, 2])
+    assert known.find_suspects(records, DOCUMENT_KIND, False) == (1, [0, 2])
 
 
 def test_links_in_mixed_collections_are_remapped() -> None:
@@ -447,7 +447,7 @@ DECLARED = [
 def test_schema_decides_link_types(exporter: int, kind: str, inside: str, value: Any, code: str, expected: Any) -> None:
     declared = PropertyDefinition(name="p", type=kind, linked_type=inside)
     found = add_link_types({"p": value, **({"@fieldTypes": f"p={code}"} if code else {})}, exporter, declared)["p"]
-    # An engine that writes types would have written the one of a link.
+    # An engine that writes types would have marked this value as a link.
     assert found == (value if kind == "ANY" and exporter == 13 else expected)
 
 

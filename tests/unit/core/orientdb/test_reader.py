@@ -1,4 +1,4 @@
-"""quiesce_core.orientdb.reader: against a slow, obvious reader, on generated files, cut files and real ones."""
+"""The export reader, compared with a simple reference parser on generated, truncated and real files."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_world_export_has_expected_records_per_cluster() -> None:
     assert city.body.count(b'"at":{"@type":"d","@version":0,"@class":"Coordinates","lat":42.50729,') == 1
 
 
-# --- files that are not whole, or no export
+# --- truncated and malformed files
 
 
 @pytest.fixture
@@ -181,7 +181,7 @@ def test_truncation_at_every_byte_is_detected(small: tuple[Path, bytes], chunk_b
         with raises_error(reasons.truncated_export) as caught:
             read_sections_and_records(path, chunk_bytes)
         assert caught.value.fields["byte"] == str(end)
-        # From the end of its id on, the record that is cut off is named.
+        # The error identifies the truncated record if its id is complete.
         inside = data.index(b"#14:1") + 6 <= end < data.index(b"]", data.index(b"#14:1"))
         assert ("record #14:1" in str(caught.value)) == inside
     path.write_bytes(data)
@@ -202,7 +202,7 @@ def test_corrupt_gzip_is_rejected(small: tuple[Path, bytes]) -> None:
     packed = bytearray(gzip.compress(data))
     packed[-6] ^= 1
     path.write_bytes(packed)
-    with raises_error(reasons.malformed_export, match="gzip compression is damaged"):
+    with raises_error(reasons.malformed_export, match="gzip data is damaged"):
         read_sections_and_records(path)
 
 
@@ -217,7 +217,7 @@ def test_concatenated_and_padded_gzip_is_read(small: tuple[Path, bytes]) -> None
     [
         ('{"info":{"a":x}}', "info", 13, "expecting value"),
         ('{"info":{},"info":{}}', "(after info)", 17, "twice"),
-        ('{"info":{}} x', "(end)", 12, "follows"),
+        ('{"info":{}} x', "(end)", 12, "unexpected data after the end"),
         ('{"info":{} "schema":{}}', "(after info)", 11, "comma"),
         ('{"records":[{"@type":"d","@rid":"#1:2"} {"@type":"d","@rid":"#1:3"}]}', "records", 40, "comma"),
         ('{"records":[{"@type":"d","@version":1}]}', "records", 12, "no @rid"),
@@ -225,13 +225,14 @@ def test_concatenated_and_padded_gzip_is_read(small: tuple[Path, bytes]) -> None
         ('{"records":[{"@type":"q","@rid":"#9:2"}]}', "records", 12, "unknown type 'q'"),
         ('{"records":[{"@type":"b","@rid":"#9:2","value":"A"}]}', "records", 12, "base64"),
         ('{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":01}]}', "records", 57, "delimiter"),
-        ('{"records":[{"@type":"d","@rid":"#9:2","@version":1.5,"a":1}]}', "records", 12, "no integer"),
+        ('{"records":[{"@type":"d","@rid":"#9:2","@version":1.5,"a":1}]}', "records", 12, "must be an integer"),
         ('{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":"\\ud800"}]}', "records", 12, "#9:2"),
         ('{"records":[{"@type":"d","@rid":"#9:2","@class":7}]}', "records", 12, "@class"),
         ('{"records":[{"@type":"d","@version":1, "@rid" : "#9:2","a":tru}]}', "records", 59, "record #9:2: expecting"),
-        ('{"records":[{"@type":"d","@rid":"#9:2"}{"@rid":"#9:3"}]}', "records", 39, "record #9:3: a comma"),
-        ('{"records":[{"@rid":"#9:2","e":{"@fieldTypes":1}}]}', "records", 12, "record #9:2: @fieldTypes is no string"),
-        ('{"records":[7]}', "records", 12, "record expected"),
+        ('{"records":[{"@type":"d","@rid":"#9:2"}{"@rid":"#9:3"}]}', "records", 39, "record #9:3: expected a comma"),
+        ('{"records":[{"@rid":"#9:2","e":{"@fieldTypes":1}}]}', "records", 12,
+         "record #9:2: @fieldTypes must be a string"),
+        ('{"records":[7]}', "records", 12, "expected a record"),
         ('{"records":{}}', "records", 11, "list of records"),
         ("[]", "(start)", 0, "brace"),
     ],
@@ -259,8 +260,8 @@ def test_malformed_record_can_be_skipped(tmp_path: Path) -> None:
     with ExportReader(path, on_malformed=lambda byte, rid, error: refused.append((byte, rid, str(error)))) as reader:
         records = [one for part in reader if isinstance(part, list) for one in part]
     assert [one.position for one in records] == [1, 3]
-    no_id = "a record has no @rid (an import with --merge gives it a new id)"
-    assert refused == [(28, "#9:2", "@class is no string: 7"), (55, "", no_id)]
+    no_id = "a record has no @rid (import with --merge to assign a new id)"
+    assert refused == [(28, "#9:2", "@class must be a string, not 7"), (55, "", no_id)]
 
 
 def test_invalid_utf8_is_rejected(tmp_path: Path) -> None:
@@ -340,7 +341,7 @@ def corrupt_randomly(dice: random.Random) -> bytes:
 
 
 def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
-    """Why a file is refused; any other error than those of a damaged file is a fault."""
+    """Return the error that rejects a damaged file, or None if the file is readable. Other errors propagate."""
     try:
         read_sections_and_records(path, chunk_bytes)
     except QuiesceError as error:
@@ -368,7 +369,7 @@ def test_corrupt_file_raises_typed_error_or_parses_correctly(tmp_path: Path) -> 
             assert_same_as_reference(path, data.decode(), chunk_bytes)
         except Exception as error:
             raise AssertionError(f"seed {seed}: {data!r}") from error
-    # Or all that it tried were refused, and nothing was compared.
+    # Ensure that enough files were readable for the comparison to be meaningful.
     assert read > DAMAGES // 50
 
 

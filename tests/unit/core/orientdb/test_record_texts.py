@@ -1,4 +1,4 @@
-"""quiesce_core._native.cut_records: what it takes is what the slow way makes of it; the rest it leaves alone."""
+"""Native record parsing and formatting agree with the Python fallback, and imports convert date strings."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ FLAT = frozenset({"#0:5", "#4:5", "#14:5"})
 SEPARATOR = b",\n"
 MOVED = {4: 21, 21: 4, 12: 5}
 
-# What a text is made of that takes care: escapes, values that are traps, links, and what JSON has not.
+# Fragments that need special handling: escapes, unsafe values, links, and invalid JSON.
 _PIECES = [
     '"', "\\", "\\\\", '\\"', "\\u0022", "\\u005C", "\\u0041", "\\u00E9", "\\u00e9", "\\uD83D\\uDE00", "\\u12", "\\b",
     "\\f", "\\n", "\\r", "\\t", "\\/", "/", "\\x", "é", "😀", "\x7f", "\u2028", "\x00", "\x1f", "\n", "\r", "\t", " ",
@@ -280,7 +280,7 @@ def test_plain_documents_use_native_formatter(body: str, moved: dict[int, int]) 
 @settings(max_examples=examples(200))
 @given(count=st.integers(0, 4), cut=st.integers(0, 60))
 def test_native_formatter_decodes_messages_like_protobuf(count: int, cut: int) -> None:
-    """A part of one, too, which is a message where it ends between two fields."""
+    """This includes truncated messages, which are valid if they end between two fields."""
     found = [Record(cluster=9, position=300 * at, version=at, kind=DOCUMENT, body=b"{}") for at in range(count)]
     message = ScanResponse(index=300, records=found).SerializeToString()[:cut]
     texts = make_native_formatter(None, ClusterIdMapper({}), [])
@@ -359,7 +359,7 @@ async def test_declared_date_is_converted(tmp_path: Path) -> None:
         "@fieldTypes": "n=l,at=t,day=t",
     }
     assert (report.dates_converted, report.dates_kept) == (2, 0)
-    assert any("in the time zone UTC" in note for note in report.notes)
+    assert any("using time zone UTC" in note for note in report.notes)
 
 
 async def test_embedded_date_is_converted_by_type_code_and_time_zone(tmp_path: Path) -> None:
@@ -381,7 +381,7 @@ async def test_untyped_date_stays_text(tmp_path: Path) -> None:
     assert json.loads(bodies[3])["free"] == "2014-05-13 16:53:20:123"
     assert (report.dates_converted, report.dates_kept) == (0, 2)
     assert any("#14:3 free, #14:3 list[0]" in note for note in report.notes)
-    # Newer engines write dates as numbers: then a text is a text.
+    # Newer engines write dates as numbers, so their strings are not reported.
     assert (await import_records(tmp_path, 11, texts))[1].dates_kept == 0
 
 
@@ -394,7 +394,7 @@ async def test_invalid_date_leaves_record_readable(tmp_path: Path) -> None:
 
 
 async def test_unknown_time_zone_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(InvalidRequest, match="no time zone `Mars/Base`"):
+    with pytest.raises(InvalidRequest, match="unknown time zone `Mars/Base`"):
         await import_records(tmp_path, 5, build_record_json(14, 0), zone="Mars/Base")
 
 

@@ -75,11 +75,10 @@ def index_naively(owners: Owners, contents: dict[RID, Content], classes: Sequenc
     owners=st.tuples(_OWNERS, _OWNERS),
     contents=st.dictionaries(_RIDS, _CONTENTS, max_size=20),
     classes=st.sampled_from([(), (), ("a",)]),
-    is_live=st.booleans(),
     data=st.data(),
 )
 def test_diff_equals_a_naive_diff(
-    owners: tuple[Owners, Owners], contents: dict[RID, Content], classes: Sequence[str], is_live: bool, data: Any
+    owners: tuple[Owners, Owners], contents: dict[RID, Content], classes: Sequence[str], data: Any
 ) -> None:
     touched = st.sampled_from(sorted(contents)) | _RIDS if contents else _RIDS
     changes = data.draw(st.dictionaries(touched, st.none() | _CONTENTS, max_size=5))
@@ -95,10 +94,7 @@ def test_diff_equals_a_naive_diff(
         )
         for number, side in enumerate(sides)
     )
-    if is_live:
-        diff = DatabaseDiff(PointView(before), PointView(after), classes)
-    else:
-        diff = DatabaseDiff(PointView(before), PointView(after), classes)
+    diff = DatabaseDiff(PointView(before), PointView(after), classes)
     found = list(diff.iter_records())
 
     old, new = (index_naively(owners[number], side, classes) for number, side in enumerate(sides))

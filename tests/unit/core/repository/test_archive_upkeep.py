@@ -34,7 +34,7 @@ from tests.support.errors import raises_error
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
 ORIGIN = ChangePosition(0)
-# With one in each file, change N is in file N. File 14 ends the archive, in its fourth group.
+# With one change per file, change N is in file N. File 14 ends the archive, in its fourth group.
 CHANGES = [make_change(index) for index in range(1, 14)]
 
 
@@ -111,7 +111,7 @@ def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str
 def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> None:
     archive = fill(repository := create(tmp_path))
     flip(tmp_path / (summary := archive_format.format_summary_name(CLUSTER, 1)), -1)
-    # Each check reads the groups after those of the check before.
+    # Each check continues where the previous one stopped, so four checks cover all four groups.
     assert sum(list_damaged(repository, 0.01) == [summary] for _ in range(4)) >= 1
     assert repair_repository(repository, None, 0, clock_ms()).repaired == [summary]
     for group in (2, 3):
@@ -173,7 +173,7 @@ def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Pa
     assert not list_damaged(target.repository, 1)
 
 
-def test_a_copy_passes_damage_and_refuses_another_archive(tmp_path: Path) -> None:
+def test_copy_continues_past_damage_and_refuses_another_archive(tmp_path: Path) -> None:
     source = fill(create(tmp_path / "source"))
     target = Archive(create(tmp_path / "target"), CLUSTER)
     source.repository.objects.delete(source.format_name(7))
@@ -182,7 +182,7 @@ def test_a_copy_passes_damage_and_refuses_another_archive(tmp_path: Path) -> Non
     assert [gap.gap for gap in describe_archive(target).gaps] == ["change file 7 is missing or damaged"]
     assert list(target.read_changes(ChangePosition(7, 0))) == CHANGES[7:]
     other = write_archive(create(tmp_path / "other"), CLUSTER, CHANGES[:2])
-    with pytest.raises(RepositoryUnusable, match="is not that of"):
+    with pytest.raises(RepositoryUnusable, match="differs from the one in"):
         copy_archive(source, other)
     assert other.find_last_number() == 2
 
@@ -235,7 +235,7 @@ def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> No
         assert not describe_archive(pruned).gaps
 
 
-def test_a_writer_that_stood_still_does_not_write_into_a_pruned_group(tmp_path: Path) -> None:
+def test_paused_writer_does_not_write_into_a_pruned_group(tmp_path: Path) -> None:
     archive = fill(repository := create(tmp_path))
     old_end = archive_upkeep.ArchiveEnd.from_header(archive.read_file(2).header)
     prune_archive(archive, 2, clock_ms())
@@ -259,11 +259,11 @@ def test_a_reader_without_a_pin_does_not_take_pruning_for_damage(tmp_path: Path)
     archive = fill(create(tmp_path))
     numbers = archive.find_files(ORIGIN)
     prune_archive(archive, 1, clock_ms())
-    with raises_error(reasons.changes_not_archived, match="retention has just deleted it"):
+    with raises_error(reasons.changes_not_archived, match="just deleted by retention"):
         list(archive.read_files(numbers))
 
 
-def test_a_reader_that_comes_during_the_announcement_is_not_disturbed(
+def test_pin_created_while_pruning_starts_protects_change_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     archive = fill(repository := create(tmp_path))
@@ -339,7 +339,7 @@ def test_the_commands_cover_change_files(tmp_path: Path, capsys: pytest.CaptureF
     result = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (result["change_files"], result["change_bytes"]) == (15, change_bytes)
     repository.objects.delete(archive.format_name(5))
-    assert run(["repository", "check", source]) == 8
+    assert run(["repository", "check", source]) == DamagedObject.exit_code
     assert f"Needed by the archive of cluster {CLUSTER}" in capsys.readouterr().err
     assert run(["repository", "repair", source, "--from", target]) == 0
 

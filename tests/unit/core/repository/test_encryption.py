@@ -79,9 +79,9 @@ def changes(objects: dict[Path, bytes]) -> Iterator[tuple[Path, bytes | None]]:
         for other in objects.values():
             if other != data:
                 yield path, other
-        for place in sample(range(len(data)), 251):
-            yield path, data[:place]
-            yield path, data[:place] + bytes((data[place] ^ 1 << place % 8,)) + data[place + 1 :]
+        for offset in sample(range(len(data)), 251):
+            yield path, data[:offset]
+            yield path, data[:offset] + bytes((data[offset] ^ 1 << offset % 8,)) + data[offset + 1 :]
 
 
 def restored(root: Path) -> dict[str, list[bytes]]:
@@ -100,8 +100,8 @@ def restored(root: Path) -> dict[str, list[bytes]]:
 def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: Path) -> None:
     objects = {path: path.read_bytes() for path in sorted(root.rglob("?*.*"))}
     needed_to_open = {"format.json", opened(root).encrypted.keyring.slot}
-    right = restored(root)
-    assert right.keys() == {"s1", "s2"}
+    expected = restored(root)
+    assert expected.keys() == {"s1", "s2"}
     keys = [data for path, data in objects.items() if path.parent.name == "keys"]
     for path, data in changes(objects):
         path.unlink() if data is None else path.write_bytes(data)
@@ -115,13 +115,13 @@ def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: P
             unknown = {"snapshots": [None], "keys": [None, *keys]}.get(path.parent.name, ())
             assert named == (set() if data in unknown else {name}), data
             left = restored(root)
-            assert all(left[snapshot_id] == right[snapshot_id] for snapshot_id in left)
+            assert all(left[snapshot_id] == expected[snapshot_id] for snapshot_id in left)
         path.write_bytes(objects[path])
     assert report_damage(opened(root), 1, 1).damages == []
 
 
-def test_replayed_key_slots_are_unused_and_insufficient(root: Path) -> None:
-    """An interrupted rotation leaves them, or an attacker puts them back."""
+def test_replayed_key_slots_are_ignored_and_cannot_decrypt_new_snapshots(root: Path) -> None:
+    """An interrupted rotation leaves old key slots behind, or an attacker puts them back."""
     before = {path.name: path.read_bytes() for path in root.glob("keys/*.json")}
     repository = opened(root)
     repository_keys.rotate_keys(repository.encrypted, repository.id, {"cluster": CLUSTER, "recovery": RECOVERY}, 2)
@@ -155,7 +155,7 @@ def test_a_forged_manifest_is_refused_without_a_key(root: Path, tmp_path: Path) 
     forged = open_repository(tmp_path / "forged", create=True)
     take_snapshot(build_sample_store(pages=1), forged, "s3")
     (root / "snapshots/s3.manifest").write_bytes((tmp_path / "forged/snapshots/s3.manifest").read_bytes())
-    with pytest.raises(DamagedObject, match="not encrypted with a key of this repository"):
+    with pytest.raises(DamagedObject, match="not encrypted with any of this repository's keys"):
         opened(root).read_manifest("s3")
 
 
@@ -176,7 +176,9 @@ def test_equal_content_is_stored_once(root: Path) -> None:
         ("x" * 20, "no key in the file"),
     ],
 )
-def test_a_wrong_or_missing_key(root: Path, key: str, remedy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_or_missing_key_is_refused_without_leaking_it(
+    root: Path, key: str, remedy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
     with raises_error(reasons.repository_key_required, match=remedy) as caught:
         open_repository(root, key=key)
@@ -198,7 +200,7 @@ def test_an_interrupted_creation_can_be_repeated(tmp_path: Path, monkeypatch: py
     create_repository(str(tmp_path), {"cluster": CLUSTER, "recovery": RECOVERY}, 1)
     take_snapshot(build_sample_store(pages=1), opened(tmp_path), "s1")
     verify_snapshot(open_repository(tmp_path, key=RECOVERY), "s1")
-    with pytest.raises(RepositoryUnusable, match="there is a repository already"):
+    with pytest.raises(RepositoryUnusable, match="a repository already exists"):
         create_repository(str(tmp_path), {"cluster": CLUSTER}, 1)
 
 

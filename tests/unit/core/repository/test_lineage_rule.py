@@ -76,7 +76,7 @@ def test_history_ends_at_the_takeover_also_in_a_copy(repository: Repository, tmp
     check_history_ends_at_takeover(open_repository(tmp_path / "copy"))
 
 
-def test_marker_of_an_earlier_version_counts_unless_it_hides_a_write(repository: Repository) -> None:
+def test_legacy_marker_is_honored_unless_it_hides_a_write(repository: Repository) -> None:
     add_descendant(repository, None)
     repository.objects.put_if_absent(MARKER_NAME, EARLIER_MARKER)
     check_history_ends_at_takeover(repository)
@@ -95,7 +95,9 @@ def test_marker_of_an_earlier_version_counts_unless_it_hides_a_write(repository:
         pytest.param(seal_json(PromotionMarker("new")), True, id="unsigned"),
     ],
 )
-def test_invalid_marker_needs_a_choice(repository: Repository, data: bytes, has_trial: bool) -> None:
+def test_invalid_marker_requires_an_explicit_source_cluster(
+    repository: Repository, data: bytes, has_trial: bool
+) -> None:
     if has_trial:
         add_descendant(repository, None)
     repository.objects.put_if_absent(MARKER_NAME, data)

@@ -94,7 +94,7 @@ def read_bodies(database: SnapshotDatabase) -> list[bytes]:
     return [record.body for records in database.read_pages(database.list_pages()) for record in records]
 
 
-def test_requests_follow_the_packs_and_not_the_pages(aged: AgedSnapshot) -> None:
+def test_request_count_scales_with_packs_not_pages(aged: AgedSnapshot) -> None:
     point, objects = aged.open()
     assert len(point.table.packs) == BACKUPS
     assert read_bodies(point.open_database("world")) == [body for _, (*_, body) in sorted(aged.store.records.items())]
@@ -102,7 +102,7 @@ def test_requests_follow_the_packs_and_not_the_pages(aged: AgedSnapshot) -> None
     assert len(objects.requests) <= 3 * BACKUPS + 2 < PAGES / 3
 
 
-def test_requests_for_deltas_follow_the_packs_too(aged: AgedSnapshot, tmp_path: Path) -> None:
+def test_request_count_for_deltas_scales_with_packs(aged: AgedSnapshot, tmp_path: Path) -> None:
     root = shutil.copytree(aged.root, tmp_path / "copy")
     store = copy.deepcopy(aged.store)
     for page in range(PAGES):
@@ -147,7 +147,9 @@ def test_reader_is_one_window_ahead_and_no_more(aged: AgedSnapshot, monkeypatch:
             until(lambda: point.bytes_read == ahead_bytes, 60, "the next window is fetched")  # noqa: B023
 
 
-def test_single_record_costs_one_request_and_then_none(aged: AgedSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_lookup_needs_one_request_and_is_then_cached(
+    aged: AgedSnapshot, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(recovery_point, "CACHE_BYTES", int(2.5 * PAGE_BYTES))
     point, objects = aged.open()
     database = point.open_database("world")
@@ -161,11 +163,11 @@ def test_single_record_costs_one_request_and_then_none(aged: AgedSnapshot, monke
         assert sum(objects.requests) < 140_000
 
 
-def test_storage_without_an_answer_is_an_error(aged: AgedSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_storage_times_out(aged: AgedSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
     set_store_timeouts(monkeypatch, hang_s=0.05, min_bytes_per_s=1e12)
     (point, objects), ended = aged.open(), threading.Event()
     objects.before_request = ended.wait
-    with pytest.raises(RepositoryUnusable, match="has not answered"):
+    with pytest.raises(RepositoryUnusable, match="has not responded"):
         point.open_database("world")
     ended.set()
 

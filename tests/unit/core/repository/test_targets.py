@@ -1,4 +1,4 @@
-"""What `--at` and `--before` mean: their texts, the position in an archive, and the errors."""
+"""What `--at` and `--before` mean: their syntax, the position in an archive, and the errors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from quiesce import reasons
-from quiesce.errors import InvalidRequest
+from quiesce.errors import ExitCode, InvalidRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.text import clock_ms, format_exact_time, format_rfc3339
@@ -50,7 +50,7 @@ def test_time_without_a_zone_is_local_and_never_ambiguous() -> None:
     assert parse_target(format_exact_time(START_MS + 1)).time_ms == START_MS + 1
     assert format_exact_time(parse_target("9:15").time_ms)[11:19] == "09:15:00"
     for text in ("2026-10-25 02:30", "2026-03-29 02:30"):
-        with pytest.raises(InvalidRequest, match="Add the offset"):
+        with pytest.raises(InvalidRequest, match="Add a UTC offset"):
             parse_target(text)
 
 
@@ -64,7 +64,7 @@ def test_relative_time(text: str, seconds: int) -> None:
 
 
 @given(st.text("0123456789-:.+TZ agomined", max_size=30) | st.datetimes().map(str) | st.text(max_size=9))
-def test_any_text_is_a_target_or_gets_an_answer(text: str) -> None:
+def test_any_string_is_parsed_or_rejected_as_invalid(text: str) -> None:
     try:
         assert parse_target(text).WhichOneof("kind")
     except InvalidRequest:
@@ -114,15 +114,26 @@ def test_commands_read_the_state_at_a_target(
     assert "'n': 0" in query("--before", WRONG)
     assert "'n': 3" in query("--at", "end")
     diff = run_json(
-        capsys, source, "snapshots", "diff", "--before", WRONG, "--at=end", "--database=people", "--fields", code=11
+        capsys,
+        source,
+        "snapshots",
+        "diff",
+        "--before",
+        WRONG,
+        "--at=end",
+        "--database=people",
+        "--fields",
+        code=ExitCode.DIFFERENT,
     )
     assert "'before': '0', 'after': '3'" in str(diff)
     run_json(capsys, source, "export", "people", str(tmp_path / "people.json"), "--plain", "--at", "end")
     assert re.search(r'"n": ?3', (tmp_path / "people.json").read_text())
 
     data = ("--data", str(tmp_path / "restored"), "--nodes", "1")
-    assert re.search("--at end.* s1", str(run_json(capsys, source, "restore", "latest", *data, code=4)))
-    assert "nearest point" in str(run_json(capsys, source, "restore", "--at", "1 sec ago", *data, code=3))
+    assert re.search("--at end.* s1", str(run_json(capsys, source, "restore", "latest", *data, code=ExitCode.REFUSED)))
+    assert "nearest point" in str(
+        run_json(capsys, source, "restore", "--at", "1 sec ago", *data, code=ExitCode.NOT_FOUND)
+    )
     for target in (["s1"], ["--at=end"]):
         assert run_json(capsys, source, "restore", *target, *data, "--dry-run")[-1]["records"] == 1
     assert not (tmp_path / "restored").exists()
@@ -133,7 +144,7 @@ def test_commands_read_the_state_at_a_target(
     run_json(capsys, source, "restore", "latest", "--data", str(tmp_path / "again"), "--dry-run")
 
 
-def test_point_inside_a_statement_names_it(source: ArchivedReplica) -> None:
+def test_point_inside_a_statement_warns_with_its_id(source: ArchivedReplica) -> None:
     point = resolve(source, 5)
     assert [f"--before {WRONG}" in warning for warning in point.warnings] == [True]
     assert resolve(source, RecoveryTarget(position=point.position)) == point
@@ -185,7 +196,7 @@ def test_clocks_that_are_far_ahead_need_a_position(source: ArchivedReplica) -> N
     source.archive = Archive(source.repository, "c1", lambda: START_MS - 100_000)
     source.apply_ok(set_number(4), set_number(5))
     source.write_file()
-    with raises_error(reasons.outside_recovery_window, match=r"ahead.*Give a position"):
+    with raises_error(reasons.outside_recovery_window, match=r"ahead.*Specify a log position"):
         resolve(source, 10)
 
 
@@ -210,7 +221,7 @@ def test_restored_cluster_continues_the_time_line(source: ArchivedReplica) -> No
 
 
 @pytest.mark.parametrize(("name", "end_s"), [("", 8), ("staging", 30)])
-def test_two_time_lines_need_a_choice(source: ArchivedReplica, name: str, end_s: int) -> None:
+def test_two_timelines_require_an_explicit_source_cluster(source: ArchivedReplica, name: str, end_s: int) -> None:
     """pgbackrest/pgbackrest#2064: a stray time line broke restores."""
     lineage = add_successor(source, name, 6, end_s)
     for target in (7, END):
@@ -220,7 +231,7 @@ def test_two_time_lines_need_a_choice(source: ArchivedReplica, name: str, end_s:
         assert resolve(source, target, lineage=lineage).cluster_id == "c2"
 
 
-def test_trial_after_a_new_history_needs_a_choice(source: ArchivedReplica) -> None:
+def test_end_is_ambiguous_between_a_trial_cluster_and_a_new_timeline(source: ArchivedReplica) -> None:
     """The lost history has higher log indexes, so they cannot show that production has continued."""
     first = source.repository.read_manifest("s1")
     trial = {"cluster_id": "c2", "ancestors": [Ancestor("c1", 1, end_index=1_000)]}

@@ -1,4 +1,4 @@
-"""Regular expressions mean what Java makes of them, and take time linear in the text."""
+"""Regular expressions follow Java's semantics, and match in linear time."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_patterns_match_java_semantics(pattern: str, matches: list[str], others:
         ("[^a[b]]", "negated class"),
         ("[a-z&&[b]c]", "after `&&`"),
         (r"\p{InGreek}", "property `InGreek`"),
-        (r"(?i)\p{Lu}", "without case"),
+        (r"(?i)\p{Lu}", "case-insensitive"),
         (r"\y", r"`\\y`"),
-        ("a**", "nothing that"),
+        ("a**", "nothing to repeat"),
         ("a{,3}", "number of repetitions"),
-        ("a{3,2}", "greater number first"),
-        ("[b-a]", "wrong way round"),
+        ("a{3,2}", "exceeds its maximum"),
+        ("[b-a]", "out of order"),
         ("(a", "not closed"),
-        ("a)", "closes no group"),
+        ("a)", "unmatched"),
         ("[a", "not closed"),
         ("a\\", "single"),
         ("a" * 5_000, "longer than 4096"),
@@ -160,5 +160,5 @@ async def test_an_import_reports_patterns_that_are_kept_and_not_enforced(tmp_pat
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="a"), sections=(CLUSTERS, schema, INDEXES))
     report = await import_database(None, path, "x", ImportOptions(dry_run=True))
     [note] = [note for note in report.notes if "regexp" in note]
-    assert "A.code is kept" in note
+    assert "A.code is preserved" in note
     assert "not enforced: look-ahead is not supported" in note

@@ -251,7 +251,7 @@ def test_body_that_the_native_check_cannot_read_is_refused() -> None:
 async def test_an_export_names_the_records_whose_keys_it_leaves_out(tmp_path: Path) -> None:
     copied, report = await copy_by_export(database_with(b'{"@rid":"#4:7","a":1}'), tmp_path / "export.json")
     assert copied == b'{"a":1}'
-    assert "invalid keys of 1 record are not in the file: #4:0 (@rid is not allowed in a body)" in report.notes
+    assert "invalid keys were omitted from 1 record: #4:0 (@rid is not allowed in a body)" in report.notes
 
 
 async def test_a_record_whose_escapes_exceed_the_size_limit_is_imported(
@@ -288,5 +288,5 @@ def test_the_invalid_class_of_an_embedded_document_is_not_read() -> None:
 def test_a_deep_and_malformed_body_has_the_same_error_at_any_recursion_limit(depth: int) -> None:
     # The search for strings must not begin again at each of these quotes: that would take hours.
     unclosed_string = b'"' + b'\\"' * 1_000_000
-    with pytest.raises(InvalidDocument, match="nests deeper"):
+    with pytest.raises(InvalidDocument, match=f"nested more than {MAX_NESTING} levels"):
         validate_strictly_and_read_class(b'{"a":' + b"[" * depth + unclosed_string, "a record")

@@ -152,7 +152,9 @@ async def test_child_process_of_a_coordinator_names_its_user(
     assert (caller.name, caller.on_behalf_of) == ("node-2", "olga")
 
 
-async def test_verified_token_ends_with_its_authority(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cached_token_is_refused_after_authority_change(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = certificates / "node-2"
     trusted = [certificates / "ca.crt"]
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", 3_600)
@@ -180,7 +182,7 @@ def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
             signed_tokens.verify_token(wrong, authority)
     other = certificates / "other"
     create_authority(other)
-    with pytest.raises(NotAuthenticated, match="another authority"):
+    with pytest.raises(NotAuthenticated, match="untrusted authority"):
         signed_tokens.verify_token(token, (other / "ca.crt").read_bytes())
     expired = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", -600)
     with pytest.raises(NotAuthenticated, match="expired"):
@@ -191,12 +193,12 @@ def test_certificate_without_daemon_dns_name_is_refused(certificates: Path, monk
     monkeypatch.setattr("quiesce_core.server.certificates.DNS_NAME", "www.example.com")
     issue_certificate(certificates, "www", certificates / "www", days=1)
     token = signed_tokens.sign_token(certificates / "www" / "tls.crt", certificates / "www" / "tls.key")
-    with pytest.raises(NotAuthenticated, match="lacks the DNS name `quiesce`"):
+    with pytest.raises(NotAuthenticated, match="does not contain the DNS name `quiesce`"):
         signed_tokens.verify_token(token, (certificates / "ca.crt").read_bytes())
 
 
 class FakePeerContext:
-    """The context of a call from an address of IPv6."""
+    """The context of a call from an IPv6 address."""
 
     def peer(self) -> str:
         return "ipv6:%5Bfd00::7%5D:50000"
@@ -305,7 +307,7 @@ async def test_running_export_survives_long_applies_but_not_a_lasting_partition(
     assert 2 * STREAM_GRACE_S < clock() < 2 * STREAM_GRACE_S + 10
 
 
-def test_only_restores_need_no_majority_among_the_methods_with_their_right() -> None:
+def test_restore_right_skips_token_confirmation_only_for_restores() -> None:
     unconfirmed = {
         method
         for method in list_methods()

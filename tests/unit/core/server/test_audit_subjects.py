@@ -38,7 +38,7 @@ def test_a_subject_has_the_fields_of_the_request() -> None:
     assert describe_request(recovery) == {"database": "shop", "selection": "classes=P where=hidden", "replace": "true"}
 
 
-def test_a_long_request_has_a_short_subject_that_says_so() -> None:
+def test_long_subject_is_truncated_and_shows_item_count() -> None:
     changes = [{"drop_class": "Person"}, *[{"create_class": {"name": "x" * 5_000}}] * 999]
     text = describe_request(AlterSchemaRequest(database="shop", changes=changes))["changes"]
     assert text.startswith("drop_class=Person,create_class=(name=xxx")
@@ -121,7 +121,7 @@ async def test_calls_without_an_effect_are_counted_outside_the_chain_of_administ
     ]
 
 
-async def test_failed_log_ins_keep_name_and_address_and_a_forwarded_address_replaces_none() -> None:
+async def test_failed_log_ins_record_name_peer_address_and_forwarded_address() -> None:
     guard = Authorizer(lambda: b"")
     await call(guard, "Users/LogIn", LogInRequest(name="a"), reasons.log_in_failed(user="a"), forwarded="192.0.2.1")
     await call(guard, "Users/LogIn", LogInRequest(name="b"), reasons.log_in_failed(user="b"), forwarded="192.0.2.1")

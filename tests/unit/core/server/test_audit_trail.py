@@ -1,4 +1,4 @@
-"""What a daemon keeps for the audit log until the cluster has it."""
+"""A daemon buffers audit entries until the cluster has stored them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_flood_from_many_sources_takes_bounded_space() -> None:
         trail.count_refusal(refusal(f"10.0.{number // 250}.{number % 250}"))
         if number % 100 == 0:
             taken += everything(trail)
-    # Sending the first ones does not make place for more in the same minute.
+    # Sending the first entries does not allow more sources in the same minute.
     assert len(taken + everything(trail)) == AUDIT_SOURCES + 1
     now_ms += 60_000
     assert [entry.count for entry in everything(trail)] == [10_000 - sum(entry.count for entry in taken)]
@@ -142,7 +142,7 @@ def test_equal_reads_share_an_entry_and_others_get_their_own() -> None:
     trail = AuditTrail(lambda: now[0])
 
     def read(user: str = "ada", database: str = "shop") -> bool:
-        return trail.note_first_of_its_kind(AuditEntry(user=user, subject={"database": database}))
+        return trail.register_if_new(AuditEntry(user=user, subject={"database": database}))
 
     assert [read(), read(), read("bob"), read(database="blog")] == [True, False, True, True]
     now[0] = AUDIT_REPEAT_S * 1_000

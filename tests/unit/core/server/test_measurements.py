@@ -36,7 +36,7 @@ def test_buckets_are_contiguous() -> None:
 
 
 @given(st.lists(st.integers(0, 10**7), min_size=1, max_size=300))
-def test_a_quantile_is_that_of_the_sorted_list(waits: list[int]) -> None:
+def test_histogram_quantile_approximates_exact_quantile(waits: list[int]) -> None:
     recent = RecentLatencies()
     for us in waits:
         recent.record_latency((us + 0.5) / 1e6, 7.5)
@@ -75,7 +75,7 @@ def test_only_the_last_seconds_are_kept() -> None:
     assert list(answer.reads.calls) == []
     assert 2_000 <= Latencies.from_proto(answer.writes).compute_quantile_us(0.99) <= 2_125
     assert latency.build_latency_response(150, 200.2).seconds == RETAINED_S
-    # Without calls the seconds go by all the same.
+    # Time advances even without calls.
     later = latency.build_latency_response(199, 205.0)
     assert (later.second, later.seconds, list(later.writes.calls)) == (204, 5, [])
     assert list(latency.build_latency_response(0, 300.0).writes.calls) == []

@@ -30,6 +30,7 @@ def fill(pool: Pool, principal: Principal) -> list[Slot]:
 
 def test_lone_user_gets_most_and_leaves_room_for_everyone() -> None:
     pool = create_pool(64)
+    # Users share 56 of the 64 slots, and a single user must leave 7 of those free.
     assert len(fill(pool, ADA)) == 49
     with pytest.raises(ServerOverloaded, match="49 of 64 views are in use, 49 of them by user `ada`"):
         pool.acquire(ADA)
@@ -67,19 +68,19 @@ def test_connection_with_most_slots_loses_its_newest() -> None:
 
 
 @pytest.mark.parametrize("addresses", [1, 100])
-def test_new_stranger_replaces_the_oldest_and_never_a_user(addresses: int) -> None:
+def test_unauthenticated_caller_evicts_oldest_peer_but_never_a_user(addresses: int) -> None:
     pool = create_pool(64)
     evicted = list[int]()
     pool.acquire(ADA, 20, evict=pytest.fail)
     for number in range(100):
         pool.acquire(Principal.from_address(f"10.0.0.{number % addresses}"), evict=partial(evicted.append, number))
-    assert evicted == list(range(100 - pool.used_by_class[CallerClass.STRANGER]))
+    assert evicted == list(range(100 - pool.used_by_class[CallerClass.UNAUTHENTICATED]))
     assert len(evicted) >= 92
     assert len(pool.refusals) <= 21
     assert pool.refusals.total() == len(evicted)
 
 
-def test_ipv6_network_is_one_stranger() -> None:
+def test_ipv6_network_is_one_principal() -> None:
     assert Principal.from_address("2001:db8::1") == Principal.from_address("2001:db8::2:1")
     assert Principal.from_address("2001:db8::1") != Principal.from_address("2001:db8:0:1::1")
     assert Principal.from_address("::ffff:10.0.0.1") == STRANGER
@@ -102,7 +103,7 @@ def test_pool_never_exceeds_its_capacity(capacity: int, steps: list[tuple[Caller
         except ServerOverloaded:
             pass
         assert sum(slot.amount for slot in slots) == pool.used <= capacity
-        assert pool.used_by_class[CallerClass.STRANGER] <= max(1, capacity // 8)
+        assert pool.used_by_class[CallerClass.UNAUTHENTICATED] <= max(1, capacity // 8)
     for slot in slots * 2:
         slot.release()
     assert (pool.used, sum(pool.used_by_class)) == (0, 0)

@@ -79,7 +79,7 @@ def test_any_changed_manifest_byte_is_detected() -> None:
 
 def test_future_format_version_is_refused() -> None:
     future = seal_json(msgspec.structs.replace(MANIFEST, format=4))
-    with pytest.raises(MalformedObject, match="format 4 is not known"):
+    with pytest.raises(MalformedObject, match="format 4 is not supported"):
         decode_manifest(future)
 
 
@@ -344,7 +344,7 @@ def test_database_page_ignores_cluster_assigned_values() -> None:
     assert encode_database_page(other) == encode_database_page(database())
 
 
-def test_the_documented_bytes_of_a_database_page() -> None:
+def test_database_page_encoding_matches_the_documentation() -> None:
     page = encode_database_page(Database(name="ä", clusters=[RecordCluster(id=3, name="d", next_position=9)]))
     expected = '{"clusters":[{"id":3,"name":"d","next_position":"9"}],"format":"quiesce-database/1","name":"\\u00e4"}'
     assert page == expected.encode()

@@ -1,4 +1,4 @@
-"""What `latest` means if a repository has snapshots of several lives of a cluster."""
+"""What `latest` means if a repository has snapshots of several incarnations of a cluster."""
 
 from __future__ import annotations
 
@@ -49,12 +49,8 @@ def test_ancestors_belong_to_same_history() -> None:
 @pytest.mark.parametrize(
     "snapshots",
     [
-        pytest.param(
-            [build_manifest(FIRST_LINEAGE, 60), build_manifest(Lineage("b2", "shop"), 5)], id="installed again"
-        ),
-        pytest.param(
-            [build_old_manifest(60), build_manifest(FIRST_LINEAGE, 5)], id="installed again after version 0.2.0"
-        ),
+        pytest.param([build_manifest(FIRST_LINEAGE, 60), build_manifest(Lineage("b2", "shop"), 5)], id="reinstalled"),
+        pytest.param([build_old_manifest(60), build_manifest(FIRST_LINEAGE, 5)], id="reinstalled after version 0.2.0"),
         pytest.param(
             [build_manifest(FIRST_LINEAGE, 30), build_manifest(RESTORED_LINEAGE, LATER_INDEX)],
             id="the ancestor has continued",

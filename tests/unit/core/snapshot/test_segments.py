@@ -1,4 +1,4 @@
-"""The native code for segments, compared with `reference.py`."""
+"""The native code for segments, compared with `dev/harness/reference_segments.py`."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ def rows_of(records: Records, kind: type[SimulatedIterator] = SimulatedIterator)
     return kind(Table(dict(rows), 0))
 
 
-def encoded(page: int, rows: SimulatedIterator, most: int = SEGMENT_BYTES) -> Iterator[tuple[bytes, int]]:
+def encoded(page: int, rows: SimulatedIterator, max_bytes: int = SEGMENT_BYTES) -> Iterator[tuple[bytes, int]]:
     end = PREFIX + ((page + 1) * PAGE_POSITIONS).to_bytes(8, "big")
-    while segment := next_segment(rows, end, most):
+    while segment := next_segment(rows, end, max_bytes):
         yield segment
 
 
@@ -49,20 +49,20 @@ def decoded(page: int, segment: bytes) -> Records:
 
 
 @given(pages, offsets, st.integers(20, 2000))
-def test_page_encoding_matches_reference(page: int, found: dict[int, tuple[int, int, bytes]], most: int) -> None:
+def test_page_encoding_matches_reference(page: int, found: dict[int, tuple[int, int, bytes]], max_bytes: int) -> None:
     records = records_of(page, found)
     following = records_of(page + 1, {0: (1, 1, b"of the next page")})
     rows = rows_of(records + following)
-    segments = list(encoded(page, rows, most))
+    segments = list(encoded(page, rows, max_bytes))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quiesce_core.snapshot.pages.SEGMENT_BYTES", most)
+        patch.setattr("quiesce_core.snapshot.pages.SEGMENT_BYTES", max_bytes)
         assert segments == list(encode_page(page, records))
     assert decode_row(rows.key(), rows.value()) == following[0]
     assert [parse_record_count(segment) for segment, _ in segments] == [count for _, count in segments]
     assert [record for segment, _ in segments for record in decoded(page, segment)] == records
 
 
-def test_the_documented_bytes_of_a_segment() -> None:
+def test_segment_encoding_matches_the_documentation() -> None:
     records = [SnapshotRecord(2048, 1, 1, b"{}"), SnapshotRecord(2050, 258, 2, b"\x00")]
     [(segment, count)] = encoded(2, rows_of(records))
     assert count == 2
@@ -122,8 +122,8 @@ def test_garbage_decoding_matches_reference(garbage: bytes, count: int) -> None:
 @pytest.mark.parametrize(
     ("key", "value", "detail"),
     [
-        (PREFIX, b"\x00\x00\x00\x01\x01", "no record"),
-        (PREFIX + bytes(8), b"\x01", "no record"),
+        (PREFIX, b"\x00\x00\x00\x01\x01", "not a record"),
+        (PREFIX + bytes(8), b"\x01", "not a record"),
         (PREFIX + bytes(8), b"\x00\x00\x00\x01\x03", "kind 3"),
     ],
 )

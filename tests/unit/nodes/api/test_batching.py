@@ -61,7 +61,7 @@ WRITE = Part(write=WriteRequest())
 
 
 class StubRecordsService(RecordsService):
-    """Reads wait until they may end, and this node is not the leader."""
+    """A fake follower whose reads block until the test releases them."""
 
     def __init__(self) -> None:
         nothing: Any = self

@@ -61,12 +61,12 @@ async def test_read_does_not_seek_over_the_same_tombstones_again(
 
 
 @pytest.mark.parametrize("command", ["get", "lookup", "ranges"])
-async def test_read_ends_at_its_processor_time(
+async def test_read_is_aborted_at_its_cpu_time_limit(
     node: FakeRecordsNode, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     case = Case(command, operations=300, records=5, indexes=1)
     node.replica.apply_ok(*case.prepare())
-    monkeypatch.setattr(records, "READ_PROCESSOR_S", 0)
+    monkeypatch.setattr(records, "READ_CPU_S", 0)
     if command == "ranges":
         page = await read(node, case)
         assert (len(page.entries), bool(page.continue_after)) == (1, True)
@@ -116,7 +116,7 @@ async def test_combined_gets_are_answered_although_their_time_on_the_event_loop_
     limit_time = StoreView.limit_time
 
     def expire_short_limit(view: StoreView, seconds: float) -> None:
-        limit_time(view, seconds if seconds >= records.READ_PROCESSOR_S else 0)
+        limit_time(view, seconds if seconds >= records.READ_CPU_S else 0)
 
     monkeypatch.setattr(StoreView, "limit_time", expire_short_limit)
     request = CombineRequest(parts=[{"get": GetRequest(database=name, ids=IDS)} for name in ("unknown", "people")])

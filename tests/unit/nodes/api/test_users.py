@@ -1,4 +1,4 @@
-"""Users in the replicated state, and what slows down guesses of a password."""
+"""Users in the replicated state, and the throttling of password guessing."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ async def test_old_password_is_rejected_if_changed_during_verification(
         assert (held.password_hash, len(held.user.tokens)) == (f"new {number}", 0)
 
 
-async def test_no_answer_has_the_hash_of_a_token_and_ids_revoke(tmp_path: Path) -> None:
+async def test_token_hashes_are_hidden_and_tokens_are_revoked_by_id(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(change("ada", 0))
     leader: Any = FakeLeader(replica)
@@ -336,7 +336,7 @@ def test_a_list_has_only_the_databases_of_the_caller() -> None:
     assert seen(ROLE_READER) == {"a": 1, "b": 1}
     assert seen(ROLE_READER, only=("b",)) == {"b": 1}
     assert seen(ROLE_BACKUP) == {"a": 0, "b": 0}
-    # Who watches the cluster sees how much there is, but not what.
+    # A monitoring user sees sizes, but not definitions.
     backup = Caller.from_user(User(name="ada", roles=[ROLE_BACKUP]))
     assert list(filter_visible_databases(backup, databases)[0].clusters) == [RecordCluster(id=9, records=70)]
     assert (

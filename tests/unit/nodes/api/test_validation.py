@@ -229,7 +229,7 @@ async def test_drop_of_a_class_may_use_the_reserve() -> None:
     ],
 )
 def test_json_that_would_spoil_exports_is_refused(change: dict[str, object]) -> None:
-    with pytest.raises(InvalidRequest, match="not the JSON that an export needs"):
+    with pytest.raises(InvalidRequest, match="not valid JSON for an export"):
         validate_alter_request(db.AlterSchemaRequest(database="d", changes=[change]))
 
 

@@ -113,7 +113,7 @@ def find_refusal(monitor: FreeSpaceMonitor) -> NotApplied | None:
 
 
 async def run_monitor_once(watch: FreeSpaceMonitor) -> None:
-    """Let it look once."""
+    """Run one check of the monitor."""
     task = asyncio.create_task(watch.run())
     await asyncio.sleep(0.05)
     task.cancel()
@@ -137,7 +137,7 @@ async def test_full_leader_transfers_leadership_to_node_with_free_space() -> Non
 
 
 @in_virtual_time
-async def test_leader_that_is_full_of_a_state_transfer_releases_it_and_stays() -> None:
+async def test_full_leader_releases_transfer_checkpoint_and_keeps_leadership() -> None:
     node, _, watch = make_monitor(900)
     node.transfers = ["c1"]
     await run_monitor_once(watch)
@@ -179,18 +179,18 @@ async def test_full_follower_that_falls_behind_stops_serving() -> None:
     [
         (3, set(), set(), ""),
         (3, set(), {3}, ""),
-        (3, set(), {2, 3}, "nodes 2, 3, which a majority needs, has"),
+        (3, set(), {2, 3}, "nodes 2, 3, which is needed for a quorum, has"),
         (3, {3}, set(), ""),
-        (3, {3}, {2}, "node 2, which a majority needs while node 3 cannot be reached, has"),
-        # A node that is full and down is only one of the two.
+        (3, {3}, {2}, "node 2, which is needed for a quorum while node 3 cannot be reached, has"),
+        # A node that is both full and down is counted only once.
         (3, {3}, {3}, ""),
         # Without a majority that answers, the disks are not the reason.
         (3, {2, 3}, {2, 3}, ""),
         (5, {5}, {4}, ""),
-        (5, {4, 5}, {3}, "node 3, which a majority needs while nodes 4, 5 cannot be reached, has"),
+        (5, {4, 5}, {3}, "node 3, which is needed for a quorum while nodes 4, 5 cannot be reached, has"),
         # A node that was removed, or has no vote, does not count.
         (2, set(), {3}, ""),
-        (2, set(), {2, 3}, "node 2, which a majority needs, has"),
+        (2, set(), {2, 3}, "node 2, which is needed for a quorum, has"),
     ],
 )
 def test_leader_refuses_writes_that_no_majority_can_store(
@@ -211,7 +211,7 @@ def test_follower_that_awaits_a_state_transfer_does_not_replace_a_full_one() -> 
     node.pacer.record_failure(2, reasons.disk_full(node_id=2, path="/data", free=1, reserve=2))
     assert find_refusal(watch) is None
     node.report_disks(FULL, 3)
-    assert "node 3, which a majority needs during the state transfer to node 2" in str(find_refusal(watch))
+    assert "node 3, which is needed for a quorum during the state transfer to node 2" in str(find_refusal(watch))
     # Only then does node 3 use its reserve, so that a drop can be committed.
     assert node.peers.disk_state.refuses_writes
 

@@ -83,7 +83,7 @@ async def test_single_stall_is_a_hang_but_no_slow_disk() -> None:
     node = MonitoredNode(20_000, 1, 1)
     node.fsync_ms = 1
     await node.run_for(5)
-    assert node.obstacle == "its disk hangs"
+    assert node.obstacle == "its disk is not responding"
     await node.run_for(60)
     assert (node.leader_id, node.obstacle) == (1, "")
 

@@ -85,7 +85,7 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
     moved = {**MEMBERS, 1: "m:1"}
     first = node.create_reconciler(moved)
     assert first.new_addresses == {1: "m:1"}
-    # It dies before the cluster has taken them in, and says so again.
+    # The node dies before the addresses are replicated, and proposes them again after the restart.
     again = node.create_reconciler(moved)
     assert again.new_addresses == {1: "m:1"}
     node.refusals = [reasons.membership_change_refused(detail="not now"), NoLeader()]
@@ -93,7 +93,7 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
     assert node.get_replicated_addresses() == moved
     assert again.new_addresses == {}
     assert node.alternative_addresses == {1: "m:1"}
-    # Somebody changes it by hand; the configuration, which still says the same, does not change it back.
+    # An operator changes the address. The unchanged configuration must not revert it.
     node.apply(readdress({1: "hand:1"}))
     assert node.create_reconciler(moved).new_addresses == {}
 
@@ -120,10 +120,10 @@ def test_choice_of_own_address(tmp_path):
     node = FakeNode(tmp_path)
     assert node.create_reconciler().choose_own_address("n:2") == "n:2"
     node.apply(adopt(1, 2, 3), readdress({2: "hand:2"}))
-    # A configuration that was not brought up to date is no news; one that is goes before.
+    # An unchanged configuration is ignored, but a changed one takes precedence.
     assert node.create_reconciler().choose_own_address("n:2") == "hand:2"
     assert node.create_reconciler({**MEMBERS, 2: "m:2"}).choose_own_address("m:2") == "m:2"
-    # One that joined has no other word for where it is.
+    # A node that joined has no other source for its address.
     assert node.create_reconciler({}).choose_own_address("moved:2") == "moved:2"
 
 
@@ -136,6 +136,6 @@ def test_removal_is_persisted(tmp_path):
 
 def test_removed_node_participates_after_crash_before_confirmation(tmp_path):
     node = FakeNode(tmp_path, adopt(1, 2, 3), change(remove=2))
-    # Of a pair the other half cannot be elected without it; it ends when it was refused (consensus.departure).
+    # In a two-node cluster, the other node needs its vote. It exits once it is refused (consensus.departure).
     assert node.create_reconciler().new_addresses == {}
     assert not read_identity(tmp_path).removed

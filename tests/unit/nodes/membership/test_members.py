@@ -144,7 +144,7 @@ async def test_slow_node_is_not_considered_dead() -> None:
     leader = FakeLeader(3)
     looks = iter(range(100))
     leader.heard = lambda: {3} if next(looks) < 2 else set()
-    with raises_error(reasons.membership_change_refused, match="node 3 runs"):
+    with raises_error(reasons.membership_change_refused, match="node 3 is running"):
         await leader.remove(3)
 
 
@@ -182,7 +182,7 @@ async def test_removal_check_sees_concurrent_removal() -> None:
     await asyncio.sleep(0.02)
     leader.membership = membership.apply_change(leader.membership, MembershipChange(remove=3))
     late.clear()
-    with raises_error(reasons.membership_change_refused, match="node 4 runs"):
+    with raises_error(reasons.membership_change_refused, match="node 4 is running"):
         await removal
 
 
@@ -207,7 +207,7 @@ async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> Non
 async def test_a_running_node_is_never_replaced(voters: int) -> None:
     leader = FakeLeader(voters, learners=[voters + 1])
     for address in ("h:1", f"h:{voters}", f"h:{voters + 1}"):
-        with raises_error(reasons.membership_change_refused, match="runs at"):
+        with raises_error(reasons.membership_change_refused, match="is still running at"):
             await leader.add_without_id(address)
     assert len(leader.membership.nodes) == voters + 1
 
@@ -215,7 +215,7 @@ async def test_a_running_node_is_never_replaced(voters: int) -> None:
 @in_virtual_time
 async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
     leader = FakeLeader(5, dead=[3, 4, 5])
-    with raises_error(reasons.membership_change_refused, match=r"A majority needs 3\. Start these nodes first"):
+    with raises_error(reasons.membership_change_refused, match=r"would need 3 of .*\. Start these nodes first"):
         await leader.add_without_id("h:5")
     assert len(leader.membership.nodes) == 5
 

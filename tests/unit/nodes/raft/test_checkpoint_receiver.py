@@ -6,6 +6,7 @@ import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -165,12 +166,15 @@ async def test_stalled_sender_times_out_and_received_data_stays(tmp_path):
     assert world.count_received_bytes() == 3500
 
 
-async def test_checkpoint_respects_disk_reserve(tmp_path):
-    world = ReceiverHarness(tmp_path, get_reserve_bytes=lambda: 1 << 60)
+async def test_checkpoint_respects_disk_reserve(tmp_path, monkeypatch):
+    world = ReceiverHarness(tmp_path, get_reserve_bytes=lambda: 2048)
     sender = world.sender()
-    with raises_error(reasons.disk_full) as caught:
+    with monkeypatch.context() as patch, raises_error(reasons.disk_full) as caught:
+        patch.setattr("os.statvfs", lambda _: SimpleNamespace(f_bavail=1, f_frsize=4096))
         await world.send_offer(sender)
-    assert caught.value.fields["reserve"] == str((1 << 60) + 12_500)
+    assert caught.value.fields["free"] == "4.0 KiB"
+    # The reserve plus the checkpoint's 12,500 bytes.
+    assert caught.value.fields["reserve"] == "14.2 KiB"
     world.options = ConsensusOptions()
     world.receiver = world.start()
     await world.send_offer(sender)
@@ -428,7 +432,7 @@ def test_out_of_order_chunks_are_refused_and_earlier_data_stays(tmp_path, source
     writer = receiver(tmp_path).open_writer(ONE, sum_file_sizes(source))
     with pytest.raises(InvalidRequest, match="out of order"):
         writer.write(StateChunk(file_name="000007.sst", offset=3000, data=b"x"))
-    with pytest.raises(InvalidRequest, match="of a checkpoint of"):
+    with pytest.raises(InvalidRequest, match="the checkpoint is incomplete"):
         receiver(tmp_path).open_writer(ONE, sum_file_sizes(source)).write(StateChunk(last=True))
     assert receiver(tmp_path).prepare_for_offer(offer(source)).offset == 2000
 

@@ -172,7 +172,7 @@ def test_follower_behind_compacted_log_needs_state_transfer():
     assert snapshots == []
     assert cores[1].snapshot_wanted() == (3, 20)
     assert cores[1].snapshot_wanted() is None
-    # A snapshot of a moment at which the follower was no member is none for it.
+    # A follower cannot use a snapshot that was taken before it became a member.
     cores[1].set_snapshot(22, cores[1].term_at(22) or 0, b"", [1, 2], [])
     cores[1].tick()
     exchange(cores, snapshots)
@@ -232,9 +232,9 @@ def test_membership_change_waits_for_previous_change():
     cores[1].advance_apply_to(7)
     assert not cores[1].status().changing
     assert cores[1].status().learners == [4]
-    with pytest.raises(ValueError, match="no change"):
+    with pytest.raises(ValueError, match="unknown membership change"):
         cores[1].propose_membership("swap", 5, b"y")
-    # It is not told of one that the state refused; nothing has changed then.
+    # The core is not notified of a change that the state machine refused, so nothing changes.
     assert cores[1].propose_membership("promote", 4, b"z") == (8, term)
     exchange({1: cores[1]})
     cores[1].advance_apply_to(8)
@@ -330,7 +330,7 @@ def test_log_truncated_below_acknowledged_index_is_detected():
     assert claim[0] == 1
     assert cores[3].claim() is None
     assert cores[3].status().last_index == 5
-    # A new leader does not know what it has acknowledged, and sends all of it anew.
+    # A new leader does not know what the follower acknowledged, and resends everything.
     cores[3] = core(3)
     cores[2].campaign()
     exchange({2: cores[2], 3: cores[3], 1: cores[1]})

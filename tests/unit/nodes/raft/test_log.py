@@ -147,6 +147,13 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
     assert recover_log(RAFT, disk=disk).last_position.index == 20
 
 
+def test_segment_with_non_numeric_name_is_reported_as_damage(raft):
+    [segment] = raft.glob("*.log")
+    (raft / "copy.log").write_bytes(segment.read_bytes())
+    with raises_error(reasons.damaged_log, match=r"copy\.log.*does not match its name"):
+        recover(raft)
+
+
 def test_a_segment_that_is_missing_or_cut_is_damage(raft):
     log = recover_log(raft, segment_bytes=300).log
     write(log, 6, 30)
@@ -244,7 +251,7 @@ def test_append_is_durable_with_one_sync(raft):
     for index in range(6, 12):
         log.append(HardState(1, 1, 5), [entry(index)])
         assert disk.unsynced == 0
-        # The first was of recovery.
+        # The first sync happened during recovery.
         assert disk.syncs == index - 4
     log.append(HardState(2, 1, 5), [])
     assert disk.unsynced == 0
@@ -335,7 +342,7 @@ def test_acknowledged_entries_survive_power_loss_at_any_point():
 
 
 def test_recovery_syncs_writes_of_killed_process():
-    # Its records stay in the page cache, and the next process reads them: as if they could not be lost.
+    # Its unsynced records stay in the page cache, where they look durable to the next process.
     kept = 0
     for power in range(1, 12):
         disk = in_memory(power)
@@ -405,7 +412,7 @@ def test_compaction_keeps_a_tail_for_slow_followers(raft):
 
 
 class NoRemoveDisk(Disk):
-    """Removes no segment, like a crash just before."""
+    """Never removes a segment, which simulates a crash just before the removal."""
 
     def remove(self, path: Path) -> None:
         if path.suffix == ".new":

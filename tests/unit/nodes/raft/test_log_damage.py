@@ -41,7 +41,7 @@ def create_log(directory: Path, segment_bytes: int) -> tuple[Path, int]:
 
 
 @pytest.mark.parametrize("segment_bytes", [800, 1 << 20])
-def test_any_damage_in_applied_entries_keeps_the_promises(tmp_path: Path, segment_bytes: int) -> None:
+def test_damage_in_applied_entries_preserves_raft_guarantees(tmp_path: Path, segment_bytes: int) -> None:
     last_path, last_byte = create_log(tmp_path, segment_bytes)
     paths = sorted(tmp_path.glob("*.log"))
     assert last_path == paths[-1]

@@ -29,7 +29,7 @@ RAFT = Path("/data/raft")
 
 
 class RecordingEffects:
-    """Notes what was on its disk when a node sent what."""
+    """Records the state of the node's disk at the time of each sent message."""
 
     applied = 5
 

@@ -83,7 +83,7 @@ def test_every_transfer_ends_or_names_its_obstacle_and_leaves_half_of_the_writes
         model = TransferModel(1 << size, write_rate * RATE, amplification)
         if not model.run(5_000):
             assert write_rate * amplification / 2 > 1
-            assert "even at half of their rate" in model.obstacle
+            assert "even at half their rate" in model.obstacle
             assert model.limit == math.inf
             model.write_rate = 1_000
             assert model.run(1)
@@ -119,7 +119,7 @@ def test_second_transfer_does_not_halve_the_rate_again():
     assert [transfer.write_limit for transfer in model.pacer.list_transfers()] == [RATE / 2] * 2
 
 
-def test_transfer_that_gains_slows_no_write():
+def test_transfer_that_is_catching_up_does_not_throttle_writes():
     model = TransferModel(1 << 37, RATE / 20, 10)
     assert model.run(5_000)
     assert model.rounds > 10
@@ -160,7 +160,7 @@ def test_limit_ends_if_follower_loses_its_files():
     model = make_paced_model()
     model.pacer.record_sent(PEER, 2 * model.store_bytes)
     assert model.limit == math.inf
-    assert "loses files" in model.obstacle
+    assert "keeps losing files" in model.obstacle
 
 
 def test_limit_lasts_until_follower_has_caught_up_or_has_no_credit():

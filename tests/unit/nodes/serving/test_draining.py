@@ -259,7 +259,7 @@ def test_drain_is_refused_if_voter_is_down_or_behind(bad, node_id):
 
 
 def test_only_node_cannot_be_drained():
-    with pytest.raises(ClusterDegraded, match="the only one"):
+    with pytest.raises(ClusterDegraded, match="the only voter"):
         check(1, {1: PeerProgress(100, True)})
 
 

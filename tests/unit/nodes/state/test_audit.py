@@ -122,7 +122,7 @@ def test_a_removed_or_changed_entry_is_found(tmp_path: Path, number: int) -> Non
     with raises_error(reasons.audit_log_changed, match=f"entry {number} is missing"):
         check_chain([entry for entry in entries if entry.number != number], state)
     entries[number - 1].user = "nobody"
-    with raises_error(reasons.audit_log_changed, match=f"entry {number} is not the original"):
+    with raises_error(reasons.audit_log_changed, match=f"entry {number} was modified"):
         check_chain(entries, state)
 
 
@@ -136,7 +136,7 @@ def test_a_chain_that_was_written_again_differs_from_the_other_nodes(tmp_path: P
         copies[node] = read_chain(replica)[0]
         check_chain(*read_chain(replica))
     check_copies({node: copies[node] for node in (1, 2)})
-    with raises_error(reasons.audit_log_changed, match="different"):
+    with raises_error(reasons.audit_log_changed, match="differs between nodes"):
         check_copies(copies)
 
 

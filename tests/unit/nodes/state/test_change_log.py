@@ -254,7 +254,7 @@ def test_lost_change_is_damage(replica: LoggingReplica) -> None:
             batch = engine.create_batch()
             engine.add_changes(batch, {CHANGES: {key: stored}})
             engine.write(batch)
-            with contextlib.nullcontext() if stored else pytest.raises(DamagedStore, match="lacks"):
+            with contextlib.nullcontext() if stored else pytest.raises(DamagedStore, match="is missing a change"):
                 replica.read_changes()
 
 

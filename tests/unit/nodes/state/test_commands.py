@@ -135,7 +135,7 @@ def test_definition_larger_than_message_is_refused(empty: Replica) -> None:
     assert reason == TOO_LARGE
     assert (fields["database"], fields["limit"]) == ("people", str(DEFINITION_BYTES))
     assert empty.apply_refused(alter_schema(new_class("Person", custom_fields={"x": "y" * 20_000})))[0] == TOO_LARGE
-    # Small changes still go, and it may become less.
+    # Small changes are still accepted, and the definition can shrink.
     empty.apply_ok(alter_schema(new_class("Person")))
     empty.apply_ok(preserve(10))
 
@@ -158,7 +158,7 @@ def test_all_definitions_fit_one_response(empty: Replica) -> None:
     assert (reason, fields["limit"]) == (TOO_LARGE, str(DEFINITIONS_BYTES))
     with empty.state.store.open_view() as view:
         assert sum(found.ByteSize() for found in view.list_databases()) < MESSAGE_BYTES
-    # A database that goes makes room.
+    # Dropping a database frees capacity.
     empty.apply_ok(command(drop_database=db.DropDatabaseRequest(name="one")))
     empty.apply_ok(preserve(30_000, database="two"))
 

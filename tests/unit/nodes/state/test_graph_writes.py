@@ -1,4 +1,4 @@
-"""Ordinary writes keep a graph whole: the node lists each edge in both of its vertices."""
+"""Ordinary writes keep a graph consistent: the node lists each edge in both of its vertices."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ def test_schema_change_cannot_take_records_out_of_the_graph(graph: Replica) -> N
     graph.apply_ok(alter(SchemaChange(add_cluster={"class_name": "Knows", "cluster": "default"})))
     removals = [alter_class("Person", 6), SchemaChange(drop_cluster="knows"), alter_class("Knows", 3, "E")]
     for change in (*removals, alter_class("Knows", 7), alter_class("Person", 6, "V", "E")):
-        assert "edges with one end" in graph.apply_refused(alter(change))[1]["detail"]
+        assert "dangling edges" in graph.apply_refused(alter(change))[1]["detail"]
     graph.apply_ok(write(delete(EDGE)), alter(*removals))
 
 

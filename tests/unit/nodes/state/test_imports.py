@@ -220,14 +220,14 @@ def test_cluster_is_published_atomically_with_its_index(merging: Replica) -> Non
         [match] = view.lookup("people", "Person.name", [b'["Bob"]'], 0)
         assert [(one.cluster, one.position, one.version) for one in match.records] == [(FILLED, 3, 7)]
         assert view.list_class_clusters("people", "Person") == [EXISTING, FILLED]
-    # In service it is a cluster like any other.
+    # Once published, it is an ordinary record cluster.
     merging.apply_ok(write(update(FILLED, 3, body("Person", name="Bobby"))))
     assert merging.apply_refused(bulk_load_person(10, name="Eve"))[0] == "DATABASE_NOT_IMPORTING"
     assert merging.apply_refused(alter(publish("more"), assign_cluster("Person", "more")))[0] == "INVALID_SCHEMA_CHANGE"
 
 
 def test_exported_definitions_are_published_with_cluster(merging: Replica) -> None:
-    """What only OrientDB reads or keeps up is kept, as in an import of a whole database."""
+    """Definitions that only OrientDB uses are preserved, as they are in a full import."""
     regexp = db.PropertyDefinition(name="name", type="STRING", regexp="(?=.*[0-9]).*")
     definitions = [new_class("Odd", properties=[regexp]), new_index("Odd", "name", kind="FULLTEXT")]
     assert merging.apply_refused(alter(*definitions))[0] == "INVALID_SCHEMA_CHANGE"

@@ -144,7 +144,7 @@ def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
     assert {found.build.fields["rid"], found.build.fields["other"]} == {"#6:5", "#6:0"}
     assert found.build.fields["key"] == '"a"'
     assert entries(people) == 0
-    with raises_error(reasons.index_not_built, match=r'has failed\. Key "a" of the unique index'):
+    with raises_error(reasons.index_not_built, match=r'has failed\. Duplicate key "a" in unique index'):
         people.read_index("Person.name")
     # It affects no write, and can be created again.
     people.apply_ok(write(create("Person", name="a")), *steps)
@@ -188,7 +188,7 @@ def test_the_first_error_refuses_a_schema_change(people: Replica, names: str, du
     assert people.apply_refused(alter(new_index("Person", "name"))) == expected
 
 
-def test_an_unfit_value_ends_the_build(people: Replica) -> None:
+def test_unindexable_value_fails_the_build(people: Replica) -> None:
     fields: Any = [db.IndexField(name="name", key_type="INTEGER")]
     people.apply_ok(alter_in_steps(new_index("Person", "name", fields=fields)))
     people.build_index()
@@ -251,7 +251,7 @@ WORK = st.one_of(
     st.lists(WORK, max_size=12),
     st.sampled_from((1, 50, 1_000)),
 )
-def test_any_build_gives_the_index_that_one_entry_would_give(
+def test_stepwise_build_matches_single_entry_build(
     kind: str, before: list[list[str]], work: list[Any], step_bytes: int
 ) -> None:
     fields: Any = [db.IndexField(name="name", key_type="STRING", by=db.IndexField.BY_ITEM)]

@@ -67,7 +67,7 @@ def test_node_is_added_as_learner_promoted_and_removed(three: Replica) -> None:
 
 
 @pytest.mark.parametrize(
-    ("node_id", "said"), [(1, "the member at n:1 has this id"), (2, "a node with this id was removed")]
+    ("node_id", "said"), [(1, "it belongs to the member at n:1"), (2, "a node with this id was removed")]
 )
 def test_an_id_is_never_used_again(three: Replica, node_id: int, said: str) -> None:
     three.apply_ok(change(remove=2))
@@ -99,7 +99,7 @@ def test_addresses_change_all_or_none_and_may_be_swapped(three: Replica) -> None
     assert three.apply_refused(readdress({}))[0] == "INVALID_REQUEST"
 
 
-def test_unknown_ids(three: Replica) -> None:
+def test_changes_to_unknown_nodes_are_refused(three: Replica) -> None:
     for unknown in (change(promote=9), change(remove=9), change(remove=0)):
         assert three.apply_refused(unknown)[0] == "UNKNOWN_NODE"
     three.apply_ok(change(remove=3))
@@ -116,7 +116,7 @@ def test_last_voter_cannot_be_removed(replica: Replica) -> None:
     replica.apply_ok(change(remove=2))
 
 
-def test_promoting_twice(three: Replica) -> None:
+def test_voter_cannot_be_promoted_again(three: Replica) -> None:
     assert three.apply_refused(change(promote=1))[0] == "MEMBERSHIP_CHANGE_REFUSED"
 
 
@@ -125,11 +125,11 @@ def test_at_most_seven_voters_and_nine_members(replica: Replica) -> None:
     replica.apply_ok(change(add=(8, "n:8")))
     reason, fields = replica.apply_refused(change(promote=8))
     assert reason == "MEMBERSHIP_CHANGE_REFUSED"
-    assert "7 voting nodes at most" in fields["detail"]
+    assert "at most 7 voting nodes" in fields["detail"]
     replica.apply_ok(change(add=(9, "n:9")))
     reason, fields = replica.apply_refused(change(add=(10, "n:10")))
     assert reason == "MEMBERSHIP_CHANGE_REFUSED"
-    assert "9 nodes at most" in fields["detail"]
+    assert "at most 9 nodes" in fields["detail"]
     replica.apply_ok(change(remove=1))
     replica.apply_ok(change(promote=8))
 

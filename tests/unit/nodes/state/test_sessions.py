@@ -97,7 +97,7 @@ def test_the_same_request_may_acknowledge_more(replica: Replica) -> None:
     assert replica.apply_ok(write(create("Person"), session_id=session, sequence=5, acknowledged_through=4)) == first
 
 
-def test_a_request_without_operations_settles_a_number(replica: Replica) -> None:
+def test_empty_request_finalizes_its_sequence_number(replica: Replica) -> None:
     session = open_session(replica)
     replica.apply_ok(write(create("Person")))
     [applied] = replica.apply_ok(write(create("Person"), session_id=session, sequence=1))
@@ -109,7 +109,7 @@ def test_a_request_without_operations_settles_a_number(replica: Replica) -> None
     [expired] = replica(write(session_id=session + 1, sequence=2))
     assert expired.failure.reason == "SESSION_EXPIRED"
     assert "final_outcome" not in expired.failure.fields
-    # Unused: what comes late under this number is not applied.
+    # The sequence number was unused, so a delayed write with this number is not applied.
     [closed] = replica.apply_ok(write(session_id=session, sequence=3))
     assert not closed.write.written
     assert replica.apply_ok(write(session_id=session, sequence=3)) == [closed]
@@ -140,7 +140,7 @@ def test_the_digest_of_a_request_never_changes() -> None:
     assert request.acknowledged_through == 299
 
 
-def test_any_order_of_sequences(replica: Replica) -> None:
+def test_sequence_numbers_may_arrive_out_of_order(replica: Replica) -> None:
     session = open_session(replica)
     for sequence in (3, 1, 2, 3, 1):
         replica.apply_ok(write(create("Person", n=sequence), session_id=session, sequence=sequence))
@@ -224,7 +224,7 @@ def test_outcomes_of_all_sessions_are_bounded(
             if sequence == 1 or n:
                 replica.write(create("Person"), session_id=session, sequence=sequence, time_ms=2000 + 10 * sequence + n)
         replica.reopen()
-    # The one unused for longest gave way, and nothing is left of it.
+    # The least recently used session was evicted completely.
     held = [len(value) for _, value in replica.state.store.engine.scan(META, b"o", b"p")]
     assert 0 < (len(held) if name == "OUTCOMES" else sum(held)) <= bound
     found = [keys.parse_session_key(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
@@ -275,7 +275,7 @@ def test_sessions_survive_state_transfer(replica: Replica, tmp_path: Path) -> No
     assert len(behind.read_bodies(6)) == 1
 
 
-def test_a_sequence_is_needed(replica: Replica) -> None:
+def test_session_write_requires_a_sequence_number(replica: Replica) -> None:
     session = open_session(replica)
     before = dump_store(replica.state.store)
     assert replica.write(create("Person"), session_id=session).failure.reason == "INVALID_REQUEST"

@@ -140,7 +140,7 @@ def test_failure_within_an_entry_does_not_touch_its_neighbours(people: Replica) 
 
 def test_unique_keys_within_a_batch(people: Replica) -> None:
     people.write(create("Person", name="Ada"), create("Person", name="Bob"))
-    # Both ways round: a key that is freed in a batch is free in all of it.
+    # In either order: a key that a batch frees is available to the entire batch.
     assert people.write(delete(PERSON, 0), create("Person", name="Ada")).HasField("write")
     assert people.write(create("Person", name="Bob"), delete(PERSON, 1)).HasField("write")
     swap = (update(PERSON, 2, body("Person", name="Bob")), update(PERSON, 3, body("Person", name="Ada")))
@@ -161,7 +161,7 @@ def test_dictionary_key_goes_to_last_writer(people: Replica) -> None:
     people.write(create("Word", w="a"), create("Word", w="a"))
     [(_, cluster, position)] = people.read_index("Word.w")
     assert position == 1
-    # The one that was overtaken does not take the entry with it.
+    # The previous owner of the key must not remove the new owner's entry.
     people.write(delete(cluster, 0))
     assert [rid[2] for rid in people.read_index("Word.w")] == [1]
 
@@ -335,7 +335,7 @@ def test_a_record_may_expect_its_position(people: Replica) -> None:
     link = b'{"link":"#3:1"}'
     first = people.write(create_in(3, b"{}", position=0)).write.written[0]
     assert (first.position, first.version) == (0, 1)
-    # The whole batch is refused where others were quicker, and nothing of it stays.
+    # If another write took the position first, the entire batch is refused.
     before = dump_store(people.state.store)
     assert (
         people.apply_refused(write(create_in(3, link, position=1), create_in(3, b"{}", position=1)))[0]
@@ -406,7 +406,7 @@ class Model:
                     state.records[rid] = (found[0] + 1, what[2])
                 elif kind == "delete":
                     del state.records[rid]
-        # Keys count at the end of the batch: in between two records may have the same.
+        # Uniqueness is checked at the end of the batch, so two records may share a key in between.
         return state if len(set(state.names())) == len(state.records) else "DUPLICATE_KEY"
 
     def names(self) -> list[str]:
@@ -512,10 +512,10 @@ def test_record_precondition_uses_state_before_batch(replica: Replica) -> None:
 
 def test_free_key_precondition_uses_state_before_batch(replica: Replica) -> None:
     replica.write(create("Cat", name="a"))
-    # The batch frees it, and still it was not free.
+    # The precondition fails even though the batch frees the key.
     reason, fields = replica.apply_refused(write(delete(6, 0), expect_free_key(INDEX, ["a"])))
     assert (reason, fields["rid"], fields["other"]) == ("DUPLICATE_KEY", "#6:0", "another record")
-    # The batch takes it, and it was free.
+    # The precondition holds even though the batch takes the key.
     assert replica.write(create("Cat", name="b"), expect_free_key(INDEX, ["b"])).HasField("write")
 
 

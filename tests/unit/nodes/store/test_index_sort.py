@@ -1,4 +1,4 @@
-"""The external sort of index entries gives the same as a sort in memory, however the runs and blocks fall."""
+"""The external sort of index entries matches an in-memory sort, for any run and block boundaries."""
 
 import io
 import json
@@ -72,5 +72,5 @@ def test_changed_temporary_file_is_refused(tmp_path: Path, monkeypatch: pytest.M
             return super().read(size)[:-1] + b"\xff"
 
     monkeypatch.setattr(index_sort, "TemporaryFile", lambda **_: DamagedFile())
-    with pytest.raises(DiskFailed, match="has changed"):
+    with pytest.raises(DiskFailed, match="was corrupted"):
         sort("UNIQUE", [[1], [2]], tmp_path)

@@ -1,4 +1,4 @@
-"""RocksDB's own logs: every flipped bit is found, and what a crash cuts short is no damage."""
+"""RocksDB's own logs: every flipped bit is detected, but truncation by a crash is not reported as damage."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_files_written_by_rocksdb_are_valid(store: Path) -> None:
 
 
 def lengths(data: bytes) -> list[int]:
-    """Return where the length of each record stands."""
+    """Return the offset of each record's length field."""
     found = []
     at = 0
     while at < len(data):

@@ -1,4 +1,4 @@
-"""Schema changes: all or none, with a clear reason; and what they do to the records and indexes that are there."""
+"""Schema changes: atomicity, error messages, and their effect on existing records and indexes."""
 
 from pathlib import Path
 from typing import Any
@@ -78,7 +78,7 @@ def test_database_names_and_ids(replica: Replica) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(90)
 def test_large_schema_request_takes_linear_time(replica: Replica) -> None:
-    # Every replica applies it as one entry, and nothing else meanwhile. Searching or sorting for each change: minutes.
+    # The request blocks every replica while it is applied. Searching or sorting for each change would take minutes.
     properties = [db.CreateProperty(class_name="C0", property={"name": f"p{n}", "type": "LONG"}) for n in range(9_000)]
     replica.apply_ok(
         alter(*(new_class(f"C{n}") for n in range(9_000)), *(Change(create_property=one) for one in properties))
@@ -103,10 +103,10 @@ def test_a_class_gets_a_cluster_of_its_own(replica: Replica) -> None:
     ("changes", "reason"),
     [
         ([new_class("v")], "class `v` already exists"),
-        ([new_class("")], "not a valid name for a class"),
-        ([new_class("A", super_classes=["Nothing"])], "super-class `Nothing`, which does not exist"),
-        ([new_class("A", super_classes=["B"]), new_class("B", super_classes=["a"])], "its own super-class"),
-        ([new_class("A", super_classes=["A"])], "its own super-class"),
+        ([new_class("")], "not a valid class name"),
+        ([new_class("A", super_classes=["Nothing"])], "extends `Nothing`, which does not exist"),
+        ([new_class("A", super_classes=["B"]), new_class("B", super_classes=["a"])], "its own superclass"),
+        ([new_class("A", super_classes=["A"])], "its own superclass"),
         ([new_class("A", cluster_ids=[99])], "cluster 99, which does not exist"),
         ([new_class("A", cluster_ids=[4])], "belongs to class `V`"),
         ([new_class("A", cluster_ids=[3, 3])], "twice"),
@@ -117,8 +117,8 @@ def test_a_class_gets_a_cluster_of_its_own(replica: Replica) -> None:
         ([Change(create_cluster=db.RecordCluster(name="DEFAULT"))], "cluster `DEFAULT` already"),
         ([Change(drop_cluster="v")], "drop the class"),
         ([Change(drop_cluster="none")], "no record cluster `none`"),
-        ([new_class("A", super_classes=["V"]), Change(drop_class="V")], "sub-classes: A"),
-        ([new_class("A", properties=[db.PropertyDefinition(name="p", type="TEXT")])], "no type `TEXT`"),
+        ([new_class("A", super_classes=["V"]), Change(drop_class="V")], "subclasses: A"),
+        ([new_class("A", properties=[db.PropertyDefinition(name="p", type="TEXT")])], "unknown type `TEXT`"),
         ([new_class("A", properties=[db.PropertyDefinition(name="@p", type="LONG")])], "reserved for OrientDB"),
         ([new_class("A", properties=[db.PropertyDefinition(name="p", type="LONG", min="x")])], "min `x`"),
         (
@@ -126,13 +126,15 @@ def test_a_class_gets_a_cluster_of_its_own(replica: Replica) -> None:
             "look-ahead is not supported",
         ),
         ([new_index("V", "a"), new_index("V", "a")], "index `V.a` already"),
-        ([new_index("V", "a", kind="FULLTEXT")], "cannot be kept up to date"),
+        ([new_index("V", "a", kind="FULLTEXT")], "`FULLTEXT` is not supported"),
         ([Change(drop_index="none")], "no index"),
         ([Change()], "empty"),
         ([Change(drop_property=db.DropProperty(class_name="V", name="x"))], "no property `x`"),
     ],
 )
-def test_impossible_changes(replica: Replica, changes: list[db.SchemaChange], reason: str) -> None:
+def test_invalid_schema_changes_are_refused_atomically(
+    replica: Replica, changes: list[db.SchemaChange], reason: str
+) -> None:
     # The first change is possible and must be undone with the others.
     assert reason in detail(replica, new_class("First"), *changes)
 
@@ -153,7 +155,7 @@ def test_super_classes_may_come_later_and_in_any_case(replica: Replica) -> None:
         assert view.list_class_clusters("people", "V") == [4, 6, 7]
 
 
-def test_used_properties_stay(replica: Replica) -> None:
+def test_indexed_property_cannot_be_dropped(replica: Replica) -> None:
     prop = db.PropertyDefinition(name="tags", type="EMBEDDEDLIST", linked_type="STRING", collate="ci")
     replica.apply_ok(alter(new_class("A", properties=[prop])))
     replica.apply_ok(
@@ -322,7 +324,7 @@ def test_imported_pattern_does_not_block_schema_change(replica: Replica) -> None
 
 
 def test_patterns_count_for_the_size_of_a_definition(replica: Replica) -> None:
-    """Each takes memory and time for its automaton, in which a small entry could otherwise bring a hundred thousand."""
+    """Compiling a pattern costs memory and time, and a small entry could otherwise contain 100,000 patterns."""
     properties = [db.PropertyDefinition(name=f"p{n}", type="STRING", regexp=f"a{n}") for n in range(1_100)]
     assert replica.apply_refused(alter(new_class("A", properties=properties)))[0] == "DEFINITION_TOO_LARGE"
     replica.apply_ok(alter(new_class("A", properties=properties[:1_000])))
@@ -335,7 +337,7 @@ def test_the_super_classes_of_a_class_are_bounded(replica: Replica) -> None:
         return [new_class(f"C{n}", super_classes=[f"C{n - 1}"] if n else [], abstract=True) for n in range(first, last)]
 
     replica.apply_ok(alter(*chain(0, 201)))
-    assert "more than 200 super-classes" in detail(replica, *chain(201, 202))
+    assert "more than 200 superclasses" in detail(replica, *chain(201, 202))
 
 
 def test_a_write_does_not_rewrite_the_schema(replica: Replica) -> None:
@@ -435,7 +437,7 @@ def test_properties(people: Replica) -> None:
     for fields in ({"name": "ghost"}, {"type": "TEXT"}, {"min": "x"}):
         assert people.apply_refused(change(**fields))[0] == REFUSED, fields
     people.apply_ok(alter(new_index("Person", "name", kind="NOTUNIQUE")))
-    # The keys of the index go by them, also where the index is on a class above or below.
+    # Index keys depend on these attributes, even if the index is on a superclass or subclass.
     assert people.apply_refused(change(type="INTEGER"))[0] == REFUSED
     assert people.apply_refused(change(collate="ci"))[0] == REFUSED
     people.apply_ok(change(not_null=True))

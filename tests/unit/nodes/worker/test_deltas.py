@@ -117,7 +117,7 @@ def test_change_without_a_new_version_stops_all_deltas_of_the_backup(tmp_path: P
     change_each_page(store, 0)
     store.put(1, 3, 9 * PAGE_POSITIONS + 5, bytes(200), version=1)
     second, _ = take_snapshot(store, tmp_path, "s2")
-    assert second.reread_reason == "a record in page 9 of record cluster 3 has changed without a new version"
+    assert second.reread_reason == "a record in page 9 of record cluster 3 changed without a new version"
     assert second.totals.delta_pages == 0
     assert_restorable(tmp_path, second, store)
     change_each_page(store, 1)
@@ -131,7 +131,7 @@ def test_wrongly_encoded_delta_fails_the_backup(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(
         deltas, "compress_delta", lambda raw, *base: compress_delta(raw.replace(b"right", b"wrong"), *base)
     )
-    with pytest.raises(QuiesceError, match="it changes when it is read"):
+    with pytest.raises(QuiesceError, match="it does not decode to the original data"):
         take_snapshot(store, tmp_path, "s2")
 
 
@@ -246,7 +246,7 @@ def test_unchanged_page_is_stored_again_if_one_of_its_packs_is_missing(tmp_path:
     assert_restorable(tmp_path, third, store)
 
 
-def test_worker_records_each_damage_once_and_removes_no_note(tmp_path: Path) -> None:
+def test_worker_records_damage_once_and_removes_no_marker(tmp_path: Path) -> None:
     """A node may lack the right to delete notes."""
     objects = DirectoryStore(tmp_path)
     store = build_store(10, 200, pages=1)

@@ -41,7 +41,7 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     node = RepositoryWriteChecks()
     first = asyncio.create_task(node.run(7, str(tmp_path)))
     await asyncio.sleep(0)
-    with raises_error(RepositoryUnreachable, match="has not ended"):
+    with raises_error(RepositoryUnreachable, match="is still running"):
         await node.run(7, str(tmp_path))
     await node.run(7, "/other")
     responds.set()

@@ -359,7 +359,7 @@ def test_checkpoint_at_other_log_position_is_refused(tmp_path: Path) -> None:
     at = ManifestPosition(store.term, store.index - 1, 0, 1)
     known = find_reusable_content(repository, "c1", at, [], print)
     maker = SnapshotBuilder(store, repository, known, Throttle(0), lambda counts: None)
-    with pytest.raises(DamagedStore, match="not at the log position"):
+    with pytest.raises(DamagedStore, match="but should be at"):
         maker.run(SnapshotRequest("s1", "c1", 2, at), started_ms=0)
     assert packs(tmp_path) == []
 
@@ -485,7 +485,7 @@ def test_verified_content_id_equals_snapshot_content_id(
 
 
 def test_verification_refuses_wrong_log_position_and_unknown_database() -> None:
-    with pytest.raises(DamagedStore, match="not at the log position"):
+    with pytest.raises(DamagedStore, match="but should be at"):
         compute_verified_content_id(build_sample_store(), index=3)
     with pytest.raises(UnknownDatabase):
         compute_verified_content_id(build_sample_store(), ("moon",))

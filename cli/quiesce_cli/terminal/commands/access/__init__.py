@@ -1,1 +1,1 @@
-"""The commands for access to a cluster: contexts, users, tokens, certificates, and the audit log."""
+"""Commands that control access to a cluster: contexts, users, tokens, certificates, and the audit log."""

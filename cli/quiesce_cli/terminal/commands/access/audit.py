@@ -1,4 +1,4 @@
-"""quiesce users audit: who did what."""
+"""quiesce users audit: lists the entries of the audit log, and verifies its hash chains."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.options import LONG_TIMEOUT_S, ParsedValue, cluster_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
-# Between the names in a value of a subject, such as `roles=admin databases=shop,blog`.
+# Splits a subject value such as `roles=admin databases=shop,blog` into names.
 _SEPARATORS = re.compile(r"[ ,=()]")
 
 
 def _parse_since_ms(text: str) -> int:
-    """Return a time in Unix milliseconds, given as a duration until now or as a time."""
+    """Parse an ISO 8601 time, or a duration before now such as `7d`, into Unix milliseconds."""
     try:
         return clock_ms() - parse_duration_ms(text)
     except ValueError:
@@ -41,38 +41,51 @@ def _parse_since_ms(text: str) -> int:
     metavar="TIME",
     default="24h",
     show_default=True,
-    help="Only entries since this time, or of the last hours or days.",
+    help="Only show entries since this time, either relative (7d) or absolute (2026-12-20T10:00).",
 )
-@click.option("--user", default="", help="Only calls of this user.")
-@click.option("--call", default="", help="Only these calls, for example Users or Databases/Drop.")
-@click.option("--about", default="", metavar="NAME", help="Only calls about this database, snapshot or user.")
-@click.option("--verify", is_flag=True, help="List nothing, but check the whole log for missing and changed entries.")
-@click.option("--contains", default="", metavar="HASH", help="Verify, and check that an entry has this hash.")
+@click.option("--user", default="", help="Only show calls made by this user.")
+@click.option(
+    "--call", default="", help="Only show API calls whose name contains this text, for example Users or Databases/Drop."
+)
+@click.option(
+    "--about", default="", metavar="NAME", help="Only show calls that involve this database, snapshot or user."
+)
+@click.option(
+    "--verify", is_flag=True, help="Check the entire audit log for missing or modified entries instead of listing it."
+)
+@click.option(
+    "--contains",
+    default="",
+    metavar="HASH",
+    help="Verify the audit log, and fail unless it contains an entry with this hash.",
+)
 @cluster_option
 @pass_output
 def show_audit_log(
     output: Output, since: int, user: str, call: str, about: str, verify: bool, contains: str, cluster: str
 ) -> None:
-    """Show who did what, from where, and with what result. The newest entry is last.
+    """Show or verify the audit log.
 
     $ quiesce users audit --since 7d --user ada
 
-    The audit log has log-ins, refused calls, exports, scans, and calls that change databases, backups, nodes or users.
-    Entries are kept for 90 days.
+    The audit log records who did what, from where, and with what result. It covers logins, rejected calls, exports,
+    scans, and changes to databases, backups, nodes and users. Entries are listed oldest first, and are kept for 90
+    days.
 
-    --verify compares the copies of all nodes. Each entry has the hash of the one before. A person with the key of a
-    node could write the whole log again. To find this, keep the printed hash on another machine, and give it to
-    --contains later.
+    Each entry contains the hash of the previous entry. --verify checks these hashes and compares the copies of the log
+    on all nodes. An attacker with a node's private key could still rewrite the entire log. To detect that, store the
+    printed hash on another machine and pass it to --contains later.
     """
     client = connect_cluster(cluster, LONG_TIMEOUT_S)
     if verify or contains:
         _verify_audit_log(output, client, contains)
         return
-    entries = [
-        entry
-        for entry in to_protos(client.audit.list_entries(since=to_datetime(since)))
-        if user in ("", entry.user) and call.lower() in entry.call.lower() and _is_about(entry, about)
-    ]
+
+    def matches_filters(entry: AuditEntry) -> bool:
+        return user in ("", entry.user) and call.lower() in entry.call.lower() and _is_about(entry, about)
+
+    recent_entries = to_protos(client.audit.list_entries(since=to_datetime(since)))
+    entries = [entry for entry in recent_entries if matches_filters(entry)]
     columns: list[Column[AuditEntry]] = [
         Column("time", "time_ms", format_time),
         Column("user"),
@@ -82,33 +95,34 @@ def show_audit_log(
         Column("about", lambda entry: ", ".join(f"{name} {value}" for name, value in sorted(entry.subject.items()))),
         Column("daemon", wide=True),
     ]
-    output.print_rows(entries, columns, {"entries": list(map(_add_hash, entries))})
+    output.print_rows(entries, columns, {"entries": list(map(_entry_to_json, entries))})
 
 
 def _is_about(entry: AuditEntry, name: str) -> bool:
     return not name or any(name == value or name in _SEPARATORS.split(value) for value in entry.subject.values())
 
 
-def _add_hash(entry: AuditEntry) -> dict[str, Any]:
+def _entry_to_json(entry: AuditEntry) -> dict[str, Any]:
     return {**to_json_form(entry), "hash": hash_entry(entry).hex()}
 
 
 def _verify_audit_log(output: Output, client: Client, expected_hash: str) -> None:
+    """Verify the log and print the newest hash of each chain. If `expected_hash` is set, an entry must match it."""
     verified, unverified_nodes = client.audit.verify()
     entries = to_protos(verified)
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
         raise reasons.audit_log_changed(
-            detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted"
+            detail=f"no entry has the hash {expected_hash} (this is expected if the entry has expired)"
         )
-    newest = {entry.chain: entry for entry in entries}
-    chain_heads = list(map(_add_hash, newest.values()))
-    lines = [f"{format_amount(len(entries), 'entries')} verified. Nothing is missing or changed."]
+
+    newest_by_chain = {entry.chain: entry for entry in entries}
+    chain_heads = list(map(_entry_to_json, newest_by_chain.values()))
+    lines = [f"{format_amount(len(entries), 'entries')} verified. No entries are missing or modified."]
     lines += [
-        f"Newest entry of the chain `{head['chain']}`: {head['number']:,}, hash {head['hash']}" for head in chain_heads
+        f"Newest entry in chain `{head['chain']}`: {head['number']:,}, hash {head['hash']}" for head in chain_heads
     ]
     if unverified_nodes:
-        lines.append(
-            f"Not verified, because they do not serve: the copies of node {', '.join(map(str, unverified_nodes))}"
-        )
+        node_ids = ", ".join(map(str, unverified_nodes))
+        lines.append(f"The log was not verified on these nodes, because they are not serving: {node_ids}")
     json_form = {"entries": len(entries), "newest": chain_heads, "nodes_not_verified": unverified_nodes}
     output.print_result(json_form, "\n".join(lines))

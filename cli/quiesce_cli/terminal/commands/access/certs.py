@@ -32,9 +32,11 @@ _authority_directory_option = click.option(
 
 @click.group(name="certs")
 def certs_group() -> None:
-    """Create the certificates of a cluster, if you have no certificate authority.
+    """Manage a cluster's TLS certificates with a private certificate authority (CA).
 
     $ quiesce certs init
+
+    Use these commands if you do not already have a CA.
     """
 
 
@@ -46,7 +48,7 @@ def init_authority(output: Output, directory: Path) -> None:
 
     $ quiesce certs init --directory certs
 
-    Anyone who has its key, ca.key, can join the cluster. Keep it away from the machines of the cluster.
+    Anyone who has the private key, ca.key, can join the cluster. Do not store it on the cluster's hosts.
     """
     path = create_authority(directory)
     output.print_result({"authority": str(path)}, f"Certificate authority {path} created. Keep its key secret.")
@@ -55,27 +57,30 @@ def init_authority(output: Output, directory: Path) -> None:
 @certs_group.command(name="issue")
 @click.argument("names", nargs=-1, required=True, metavar="NAME…")
 @_authority_directory_option
-@click.option("--days", type=click.IntRange(min=1), default=365, show_default=True, help="Time until it expires.")
+@click.option(
+    "--days", type=click.IntRange(min=1), default=365, show_default=True, help="Days until the certificate expires."
+)
 @click.option(
     "--host",
     "hosts",
     multiple=True,
     metavar="HOST",
-    help="DNS name or IP address under which clients reach the daemon. Can be repeated.",
+    help="DNS name or IP address that clients use to reach the daemon. Can be repeated.",
 )
 @pass_output
 def issue_daemon_certificates(
     output: Output, names: tuple[str, ...], directory: Path, days: int, hosts: tuple[str, ...]
 ) -> None:
-    """Issue certificates for nodes and coordinators, or renew them.
+    """Issue or renew certificates for nodes and coordinators.
 
     $ quiesce certs issue node-1 --host db1.example.com --host 10.0.0.1
 
-    Copy each directory to its machine, and set `certificates` in the configuration of the daemon to its path. A running
-    daemon uses a renewed certificate for new connections.
+    The command writes one directory per NAME. Copy it to the daemon's host, and point the daemon's `certificates`
+    setting to it. A running daemon picks up a renewed certificate for new connections.
 
-    Tools such as grpcurl accept a certificate only if it lists the host to which they connect. Every certificate is
-    valid for localhost, and a renewed one keeps its hosts. To drop a host, delete the daemon's directory first.
+    Tools such as grpcurl only accept a certificate that lists the host they connect to. Every certificate is valid for
+    localhost, and a renewed certificate keeps its existing hosts. To remove a host, delete the daemon's certificate
+    directory before you issue the certificate.
     """
     for name in names:
         certificate = issue_certificate(directory, name, directory / name, days=days, hosts=hosts)
@@ -91,8 +96,8 @@ def issue_daemon_certificates(
         )
     if read_daemon_expiry(directory / names[0]).authority_ends_first:
         output.print_message(
-            "Warning: the authority ends on that day, so no certificate can last longer. Replace it: "
-            f"`{format_rotate_command(directory)}`"
+            "Warning: the certificate authority expires on that date, and no certificate can outlast it. "
+            f"Replace the authority with `{format_rotate_command(directory)}`"
         )
 
 
@@ -102,28 +107,32 @@ def _format_hosts(certificate: CertificateInfo) -> str:
 
 @certs_group.command("rotate")
 @_authority_directory_option
-@click.option("--finish", is_flag=True, help="Remove the old authority, after all certificates are replaced.")
+@click.option(
+    "--finish", is_flag=True, help="Remove the old certificate authority. Use this after reissuing all certificates."
+)
 @click.option(
     "--from-kit",
     "kit_path",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="On a standby: take the new authority from this kit.",
+    help="On a standby, import the primary's new certificate authority from this recovery kit.",
 )
 @pass_output
 def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Path | None) -> None:
-    """Replace the certificate authority while the cluster serves.
+    """Replace the certificate authority (CA) without downtime.
 
     $ quiesce certs rotate
 
-    From now on, ca.crt contains the old authority and a new one, which issues all certificates. Copy ca.crt to all
-    daemons and clients. Then issue the certificates of all daemons again, and copy them. At the end, run this command
-    with --finish, and copy ca.crt again.
+    The command adds a new CA to ca.crt, next to the old one. The new CA signs all certificates from then on.
 
-    A standby needs the same authority as its primary: see docs/guide/standby-certificates.md.
+    To complete the rotation, first copy ca.crt to all daemons and clients. Then reissue and install the certificate of
+    every daemon. Finally, run this command with --finish, and distribute ca.crt again.
+
+    A standby must use the same CA as its primary. See docs/guide/standby-certificates.md.
     """
     if finish and kit_path:
-        raise click.UsageError("--finish and --from-kit exclude each other.")
+        raise click.UsageError("--finish and --from-kit cannot be used together.")
+
     if finish:
         path = remove_old_authority(directory)
     elif kit_path:
@@ -135,22 +144,22 @@ def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Pa
     if kit_path:
         return
     output.print_message(
-        f"Write the recovery kit again, with --certs {shlex.quote(str(directory))}: "
-        "see `quiesce repository kit write --help`"
+        f"Now update the recovery kit, using --certs {shlex.quote(str(directory))}. "
+        "See `quiesce repository kit write --help`."
     )
     if not finish:
         output.print_message(
-            "If there is a standby, both sites need this authority: docs/guide/standby-certificates.md"
+            "If you run a standby, install this authority at both sites. See docs/guide/standby-certificates.md"
         )
 
 
 def _adopt_kit_authority(directory: Path, kit_path: Path) -> Path:
-    # Imported here, because the other commands do not need the code of repositories.
+    # Imported here because the other `certs` commands do not need the repository code.
     from quiesce_core.repository.keys.key_files import read_kit
 
     authority = read_kit(kit_path).authority
     if authority is None:
-        raise FileUnusable(file=kit_path, detail="it has no certificate authority. Write it again, with --certs")
+        raise FileUnusable(file=kit_path, detail="it contains no certificate authority. Rewrite the kit with --certs")
     return adopt_authority(directory, authority.certificates.encode(), authority.key.encode())
 
 
@@ -158,31 +167,33 @@ def _adopt_kit_authority(directory: Path, kit_path: Path) -> Path:
 @click.argument("path", type=click.Path(path_type=Path))
 @pass_output
 def show_certificate(output: Output, path: Path) -> None:
-    """Show a certificate: a file, or the directory of a daemon.
+    """Show the name, issuer, hosts and expiry date of a certificate.
 
     $ quiesce certs show certs/node-1
+
+    PATH is a certificate file, or a daemon's certificate directory.
     """
     certificate = read_certificate_info(path / CERTIFICATE if path.is_dir() else path)
-    end = certificate.expires
+    expires_at = certificate.expires
     remark = ""
-    if (path / AUTHORITY).is_file() and (expiry := read_daemon_expiry(path)).authority_ends_first:
-        end = datetime.fromtimestamp(expiry.chain_expires_ms / 1000, UTC)
-        remark = ". This is the end of its authority"
-    remaining_days = (end - datetime.now(UTC)).days
-    expires = f"{end:%Y-%m-%d}"
+    if (path / AUTHORITY).is_file():
+        expiry = read_daemon_expiry(path)
+        if expiry.authority_ends_first:
+            expires_at = datetime.fromtimestamp(expiry.chain_expires_ms / 1000, UTC)
+            remark = ". This is the expiry date of its certificate authority"
+
+    remaining_days = (expires_at - datetime.now(UTC)).days
+    if remaining_days >= 0:
+        validity = f"valid until {expires_at:%Y-%m-%d}, {format_amount(remaining_days, 'days')}"
+    else:
+        validity = f"expired {expires_at:%Y-%m-%d}"
     output.print_result(
         {
             "name": certificate.name,
             "dns_names": list(certificate.dns_names),
             "ip_addresses": list(certificate.ip_addresses),
             "issuer": certificate.issuer,
-            "expires_ms": int(end.timestamp() * 1000),
+            "expires_ms": int(expires_at.timestamp() * 1000),
         },
-        f"{certificate.name}, issued by {certificate.issuer}{_format_hosts(certificate)}: "
-        + (
-            f"valid until {expires}, {format_amount(remaining_days, 'days')}"
-            if remaining_days >= 0
-            else f"expired {expires}"
-        )
-        + remark,
+        f"{certificate.name}, issued by {certificate.issuer}{_format_hosts(certificate)}: {validity}{remark}",
     )

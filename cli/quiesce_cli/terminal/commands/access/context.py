@@ -1,4 +1,4 @@
-"""quiesce context: names for clusters, so that users type no addresses."""
+"""quiesce context: saves a cluster's addresses and credentials under a name, so that users need not type them."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from quiesce_cli.terminal.output import Column, Output, pass_output
 @click.group(name="context", invoke_without_command=True)
 @click.pass_context
 def context_group(ctx: click.Context) -> None:
-    """Name clusters, and choose the current one. Without a subcommand: list.
+    """Manage contexts, the saved connection settings for clusters. Lists the contexts by default.
 
     $ quiesce context
 
-    Commands without addresses use the current context. --context NAME uses another one for one command. The context
-    `local` always exists: it is the cluster of `quiesce up`.
+    Commands connect to the current context unless you specify addresses. To use a different context for a single
+    command, pass --context NAME. The built-in context `local` points to the cluster that `quiesce up` starts.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_contexts)
@@ -36,7 +36,7 @@ def list_contexts(output: Output) -> None:
     $ quiesce context list
     """
     contexts = read_contexts()
-    # The result is not the context itself, because that has a token.
+    # Copy selected fields only, so that the token is never printed.
     entries = [
         {
             "name": name,
@@ -55,54 +55,66 @@ def list_contexts(output: Output) -> None:
 @click.argument("name")
 @click.option("--cluster", default="", metavar="HOST:PORT,…", help="Addresses of one or more nodes.")
 @click.option("--coordinator", default="", metavar="HOST:PORT,…", help="Addresses of one or more coordinators.")
-@click.option("--ca", type=DIRECTORY, metavar="FILE", help="Certificate of the authority, if the cluster uses TLS.")
-@click.option("--insecure", is_flag=True, help="The cluster has no TLS: send plain text to other machines.")
+@click.option("--ca", type=DIRECTORY, metavar="FILE", help="CA certificate to trust, if the cluster uses TLS.")
+@click.option("--insecure", is_flag=True, help="Allow unencrypted connections to a remote cluster that has no TLS.")
 @pass_output
 def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: Path | None, insecure: bool) -> None:
-    """Add a context, or change one. The first one becomes the current context.
+    """Add or update a context.
 
     $ quiesce context add dev --cluster a:7101 --coordinator a:7100 --ca ca.crt
 
-    If the cluster answers, the context also stores its id. Commands then refuse to change another cluster. For a
-    context that exists, the addresses are optional: without them, only the id is stored again.
+    The first context that you add becomes the current context.
+
+    If the cluster is reachable, the context also stores the cluster id, so that commands refuse to modify a different
+    cluster at the same addresses. To refresh only the stored id of an existing context, omit the addresses.
     """
-    # Imported here, because the other commands need no gRPC, which takes 200 ms to import.
+    # Imported here because gRPC takes 200 ms to import, and the other `context` commands do not need it.
     from quiesce.client.connections import split_addresses
     from quiesce.rpc.credentials import Credentials
 
     if insecure and ca:
-        raise click.UsageError("--ca and --insecure exclude each other.")
+        raise click.UsageError("--ca and --insecure cannot be used together.")
+
     contexts = read_contexts()
-    if previous := contexts.get_all().get(name):
+    previous = contexts.get_all().get(name)
+    if previous:
+        # Omitted options keep their stored values.
         cluster = cluster or previous.cluster
         coordinator = coordinator or previous.coordinator
-        ca = ca or (Path(previous.ca) if previous.ca and not insecure else None)
+        if not ca and previous.ca and not insecure:
+            ca = Path(previous.ca)
         insecure = insecure or previous.is_insecure
     if not (name and cluster and coordinator):
-        raise click.UsageError("A new context needs a name, --cluster and --coordinator.")
-    cluster, coordinator = (",".join(split_addresses(addresses)) for addresses in (cluster, coordinator))
+        raise click.UsageError("A new context requires a name, --cluster and --coordinator.")
+    cluster = ",".join(split_addresses(cluster))
+    coordinator = ",".join(split_addresses(coordinator))
     if ClusterContext(cluster, coordinator, ca=str(ca or "")).is_insecure and not insecure:
         raise click.UsageError(
-            "Other machines would be called in plain text. Add --ca FILE, or --insecure if the cluster has no TLS."
+            "Refusing to connect to remote hosts in plain text. "
+            "Add --ca FILE, or --insecure if the cluster does not use TLS."
         )
+
     token = previous.token if previous and ca else ""
     credentials = Credentials(ca=ca or "", token=token, insecure=insecure)
     cluster_id = fetch_cluster_id(cluster, credentials if ca or insecure else find_credentials(cluster))
-    text = f"Context `{name}` {'changed' if name in contexts.contexts else 'added'}."
+
+    verb = "changed" if name in contexts.contexts else "added"
     contexts.contexts[name] = ClusterContext(cluster, coordinator, cluster_id, str(ca or ""), token)
     contexts.current = contexts.current or name
     write_contexts(contexts)
+
+    text = f"Context `{name}` {verb}."
     if contexts.current == name:
         text += " It is the current context."
     if ca is not None and not token:
         output.print_message("To get a token, log in: quiesce users login")
     elif token and not cluster_id:
         output.print_message(
-            "The cluster does not answer, or refuses the token. After a restore or a new installation, create the "
-            "users again, and log in: quiesce users login"
+            "The cluster is unreachable or rejected the token. If it was restored or reinstalled, recreate the "
+            "users and log in again: quiesce users login"
         )
     elif not cluster_id:
-        output.print_message("The cluster does not answer now. Check the addresses.")
+        output.print_message("The cluster is unreachable. Check the addresses.")
     output.print_result({"name": name, "current": contexts.current == name, "cluster_id": cluster_id}, text)
 
 
@@ -110,7 +122,7 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
 @click.argument("name", shell_complete=complete_contexts)
 @pass_output
 def use_context(output: Output, name: str) -> None:
-    """Make a context the current one.
+    """Set the current context.
 
     $ quiesce context use prod
     """
@@ -125,17 +137,18 @@ def use_context(output: Output, name: str) -> None:
 @click.argument("name", shell_complete=complete_contexts)
 @pass_output
 def remove_context(output: Output, name: str) -> None:
-    """Remove a context. The cluster does not change.
+    """Remove a context. The cluster itself is not affected.
 
     $ quiesce context remove prod
     """
     contexts = read_contexts()
     contexts.find(name)
     if contexts.contexts.pop(name, None) is None:
-        raise click.UsageError(f"The context `{name}` is built in.")
-    text = f"Context `{name}` {'has its default addresses again' if name == LOCAL else 'removed'}."
+        raise click.UsageError(f"Context `{name}` is built in and cannot be removed.")
+    outcome = "was reset to its default addresses" if name == LOCAL else "removed"
+    text = f"Context `{name}` {outcome}."
     if contexts.current == name:
         contexts.current = ""
-        text += f" The current context is `{LOCAL}` now."
+        text += f" The current context is now `{LOCAL}`."
     write_contexts(contexts)
     output.print_result({"name": name, "current": False}, text)

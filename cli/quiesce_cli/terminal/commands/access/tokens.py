@@ -1,4 +1,4 @@
-"""quiesce users tokens: creates, lists and revokes the tokens of programs and log-ins."""
+"""quiesce users tokens: creates, lists and revokes the access tokens of applications and logins."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SHOWN_ID_CHARACTERS = 12
 # A shorter id is probably a mistake, and could match a token by chance.
 _MIN_ID_CHARACTERS = 8
 
-_user_option = click.option("--user", "user_name", default="", metavar="NAME", help="Only the tokens of this user.")
+_user_option = click.option("--user", "user_name", default="", metavar="NAME", help="Only list this user's tokens.")
 
 
 @click.group(name="tokens", invoke_without_command=True)
@@ -27,11 +27,11 @@ _user_option = click.option("--user", "user_name", default="", metavar="NAME", h
 @cluster_option
 @click.pass_context
 def tokens_group(ctx: click.Context, user_name: str, cluster: str) -> None:
-    """Create, list and revoke tokens. Without a subcommand: list.
+    """Create, list and revoke access tokens. Lists the tokens by default.
 
     $ quiesce users tokens
 
-    An administrator manages the tokens of all users. Other users manage their own.
+    Administrators can manage the tokens of all users. Other users can only manage their own tokens.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_tokens, user_name=user_name, cluster=cluster)
@@ -42,7 +42,7 @@ def tokens_group(ctx: click.Context, user_name: str, cluster: str) -> None:
 @cluster_option
 @pass_output
 def list_tokens(output: Output, user_name: str, cluster: str) -> None:
-    """List the tokens. The cluster does not know their secrets.
+    """List access tokens. Their secrets are not shown, because the cluster does not store them.
 
     $ quiesce users tokens list --user shop
     """
@@ -63,51 +63,56 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
 
 @tokens_group.command("create", cls=MutatingCommand)
 @click.argument("name", metavar="USER")
-@click.option("--description", default="", help="What the token is for.")
+@click.option("--description", default="", help="Description of what the token is used for.")
 @click.option(
-    "--expires", "ttl_ms", type=DURATION, default=0, help="Time until it expires, for example 90d.  [default: never]"
+    "--expires",
+    "ttl_ms",
+    type=DURATION,
+    default=0,
+    help="Time until the token expires, for example 90d.  [default: never]",
 )
 @cluster_option
 @pass_output
 def create_token(output: Output, name: str, description: str, ttl_ms: int, cluster: str) -> None:
-    """Create a token for a program, and print it.
+    """Create and print an access token for an application.
 
     $ quiesce users tokens create shop --description "web server"
 
-    The token has the rights of USER, so run `quiesce users create` first.
-    The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
+    The token grants the rights of USER, who must already exist (see `quiesce users create`). In the application's
+    environment, set QUIESCE_TOKEN to the token, and QUIESCE_CA to the path of the CA certificate.
     """
-    created = (
-        connect_cluster(cluster)
-        .users.create_token(name, description=description, ttl=ttl_ms / 1000 if ttl_ms else None)
-        .proto
-    )
+    ttl_s = ttl_ms / 1000 if ttl_ms else None
+    created = connect_cluster(cluster).users.create_token(name, description=description, ttl=ttl_s).proto
     output.print_result(created, created.token)
 
 
 @tokens_group.command("revoke", cls=MutatingCommand)
 @click.argument("token_id", metavar="[ID]", default="")
-@click.option("--user", "user_name", default="", metavar="NAME", help="End all tokens of this user.")
+@click.option("--user", "user_name", default="", metavar="NAME", help="Revoke all of this user's tokens.")
 @cluster_option
 @pass_output
 def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) -> None:
-    """End one token, or all tokens of a user.
+    """Revoke one token, or all of a user's tokens.
 
     $ quiesce users tokens revoke 3fa9c1d2e8b0
 
-    `quiesce users tokens` shows the ids.
+    To find the id of a token, run `quiesce users tokens`.
     """
     if bool(token_id) == bool(user_name):
-        raise click.UsageError("Give either ID or --user.")
+        raise click.UsageError("Specify either a token ID or --user, but not both.")
     if user_name:
         connect_cluster(cluster).users.revoke_tokens(user_name)
         output.print_result({"user": user_name}, f"All tokens of `{user_name}` revoked.")
         return
-    if len(token_id) < _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
-        # The message must not repeat the argument: it may be the secret.
+
+    is_hexadecimal = not token_id.strip("0123456789abcdef")
+    if len(token_id) < _MIN_ID_CHARACTERS or not is_hexadecimal:
+        # Do not echo the argument, because the user may have passed the secret by mistake.
         raise click.UsageError(
-            f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce users tokens` shows it."
+            f"The token ID must consist of at least {_MIN_ID_CHARACTERS} hexadecimal digits. "
+            "Run `quiesce users tokens` to list the ids."
         )
+
     client = connect_cluster(cluster)
     matches = [
         (user.name, token.id)
@@ -124,11 +129,11 @@ def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) ->
 
 
 def _fetch_users(client: Client, user_name: str) -> list[User]:
-    """Return the users whose tokens the caller may manage, or the one with this name.
+    """Return the users whose tokens the caller may manage, filtered by `user_name` unless it is empty.
 
     Raises:
-        UnknownUser: no user has the name.
-        NotAllowed: the caller asks for another user, and lacks the right.
+        UnknownUser: the user does not exist.
+        NotAllowed: the caller requested another user, but may only manage their own tokens.
     """
     try:
         users = to_protos(client.users.list())

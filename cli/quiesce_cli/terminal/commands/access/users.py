@@ -1,4 +1,4 @@
-"""quiesce users: who may use a cluster, and what they may do."""
+"""quiesce users: manages a cluster's users, roles and passwords, and logs in and out."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ from quiesce_cli.terminal.output import Column, Output, pass_output
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 
 
-# A busy node takes seconds to hash a password, and lets a caller wait up to 10 s for its turn.
+# A busy node takes seconds to hash a password, and may queue a request for up to 10 s.
 _PASSWORD_TIMEOUT_S = 20.0
 password_option = click.option(
     "--password-file",
     type=click.File(),
-    help="File with the password in its first line; - is the standard input. Otherwise the command asks.",
+    help="Read the password from the first line of this file instead of prompting. Use - for standard input.",
 )
 
 
 def read_password(file: TextIO | None, question: str = "Password", *, confirm: bool = False) -> str:
-    """Return a password from a file, or ask the user."""
+    """Read a password from the next line of `file`, or prompt for it if `file` is None."""
     if file is not None:
         return str(file.readline()).rstrip("\r\n")
     return Output.prompt_password(question, confirm=confirm)
@@ -54,14 +54,22 @@ def read_password(file: TextIO | None, question: str = "Password", *, confirm: b
 @cluster_option
 @click.pass_context
 def users_group(ctx: click.Context, cluster: str) -> None:
-    """Log in, and manage users, their roles and tokens. Without a subcommand: list.
+    """Log in, and manage users, roles and tokens. Lists the users by default.
 
     $ quiesce users
 
-    Roles: reader and writer use records, and developer also changes databases. monitor sees backups, backup also makes
-    them, and operator also restores and deletes them and changes nodes. admin may do all this, and manages users.
-    purger may unpin and delete protected snapshots, and auditor reads the audit log.
-    """
+    \b
+    Roles:
+      reader     Read records.
+      writer     Read and write records.
+      developer  Read and write records, and change databases and schemas.
+      monitor    View backups.
+      backup     View and create backups.
+      operator   View, create, restore and delete backups, and manage nodes.
+      auditor    Read the audit log.
+      admin      Do all of the above, and manage users.
+      purger     Unpin snapshots, and allow deleting protected snapshots.
+    """  # noqa: D301 - click does not rewrap a paragraph that starts with a backspace character
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_users, cluster=cluster)
 
@@ -102,10 +110,10 @@ def _add_grant_options(function: Decorated) -> Decorated:
         type=click.Choice(_ROLES),
         multiple=True,
         metavar="ROLE",
-        help="Role, see `quiesce users --help`; may be repeated.",
+        help="Role to grant. See `quiesce users --help` for the list of roles. Can be repeated.",
     )
     database = click.option(
-        "--database", "databases", multiple=True, help="Limit the user to this database; may be repeated."
+        "--database", "databases", multiple=True, help="Restrict the user to this database. Can be repeated."
     )
     return role(database(function))
 
@@ -114,7 +122,9 @@ def _add_grant_options(function: Decorated) -> Decorated:
 @click.argument("name")
 @_add_grant_options
 @click.option(
-    "--no-password", is_flag=True, help="The user cannot log in. A program uses `quiesce users tokens create`."
+    "--no-password",
+    is_flag=True,
+    help="Create a user without a password, for an application that uses a token from `quiesce users tokens create`.",
 )
 @password_option
 @cluster_option
@@ -132,18 +142,25 @@ def create_user(
 
     $ quiesce users create ada --role writer --database shop
     """
-    password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
+    password = "" if no_password else read_password(password_file, f"Password for {name}", confirm=True)
     client = connect_cluster(cluster, _PASSWORD_TIMEOUT_S)
     user = client.users.create(name, password=password, roles=roles, databases=databases).proto
-    hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
-    output.print_result(user, f"User `{name}` created.{hint}")
+    text = f"User `{name}` created."
+    if not roles:
+        text += f" The user has no rights yet. To grant read access: quiesce users update {name} --role reader"
+    output.print_result(user, text)
 
 
 @users_group.command("update", cls=MutatingCommand)
 @click.argument("name")
 @_add_grant_options
-@click.option("--all-databases", is_flag=True, help="Do not limit the user to some databases.")
-@click.option("--lock/--unlock", "locked", default=None, help="Refuse the user and its tokens, or accept them again.")
+@click.option("--all-databases", is_flag=True, help="Give the user access to all databases.")
+@click.option(
+    "--lock/--unlock",
+    "locked",
+    default=None,
+    help="Lock or unlock the account. A locked user cannot log in or use tokens.",
+)
 @cluster_option
 @pass_output
 def update_user(
@@ -155,26 +172,21 @@ def update_user(
     locked: bool | None,
     cluster: str,
 ) -> None:
-    """Change the roles or databases of a user, or lock it.
+    """Change a user's roles or databases, or lock the account.
 
     $ quiesce users update ada --role reader
 
-    The given roles replace the present ones. The same is true for databases.
+    --role replaces all of the user's current roles, and --database replaces the user's current list of databases.
     """
     if databases and all_databases:
-        raise click.UsageError("--database and --all-databases contradict each other.")
+        raise click.UsageError("--database and --all-databases cannot be used together.")
     if not roles and not databases and not all_databases and locked is None:
-        raise click.UsageError("Nothing to change. See --help for the options.")
-    user = (
-        connect_cluster(cluster)
-        .users.update(
-            name,
-            roles=roles or None,
-            databases=databases if databases or all_databases else None,
-            locked=locked,
-        )
-        .proto
-    )
+        raise click.UsageError("Nothing to change. Specify --role, --database, --all-databases, --lock or --unlock.")
+
+    # None keeps the current value. An empty list of databases means all databases.
+    new_databases = databases if databases or all_databases else None
+    client = connect_cluster(cluster)
+    user = client.users.update(name, roles=roles or None, databases=new_databases, locked=locked).proto
     output.print_result(user, f"User `{name}` changed.")
 
 
@@ -183,18 +195,19 @@ def update_user(
 @click.option(
     "--own",
     is_flag=True,
-    help="Change your own password. With --password-file, line 1 is the present password, line 2 the new one.",
+    help="Change your own password. If you use --password-file, put the current password on the first line and the "
+    "new password on the second.",
 )
 @password_option
 @cluster_option
 @pass_output
 def change_password(output: Output, name: str, own: bool, password_file: TextIO | None, cluster: str) -> None:
-    """Change a password. All log-ins and tokens of the user end.
+    """Change a user's password. This logs the user out and revokes all of their tokens.
 
     $ quiesce users password ada
     """
-    old_password = read_password(password_file, "Present password") if own else ""
-    new_password = read_password(password_file, f"New password of {name}", confirm=True)
+    old_password = read_password(password_file, "Current password") if own else ""
+    new_password = read_password(password_file, f"New password for {name}", confirm=True)
     connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
@@ -205,11 +218,11 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
 @cluster_option
 @pass_output
 def delete_user(output: Output, name: str, cluster: str) -> None:
-    """Delete a user and its tokens.
+    """Delete a user and all of their tokens.
 
     $ quiesce users delete ada
     """
-    output.confirm_change(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
+    output.confirm_change(lambda: f"This deletes user `{name}`. Applications that use its tokens will lose access.")
     connect_cluster(cluster).users.delete(name)
     output.print_result({"name": name}, f"User `{name}` deleted.")
 
@@ -220,22 +233,21 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
 @cluster_option
 @pass_output
 def login(output: Output, user: str | None, password_file: TextIO | None, cluster: str) -> None:
-    """Log in to a cluster with users.
+    """Log in to a cluster with a user name and password.
 
     $ quiesce users login ada
 
-    The context of the cluster keeps a token for a week. All commands and programs that use its addresses present it.
+    The login token is saved in the cluster's context and is valid for a week. Commands and applications that connect
+    to the context's addresses use the token automatically.
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
     token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file)).proto
-    with Client(
-        cluster, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token.token}
-    ) as client:
+    with _connect_with_token(cluster, token.token) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
         {"user": user, "context": name, "info": token.info},
-        f"Logged in as `{user}` until {format_time(token.info.expires_ms)}. Context `{name}` has the token.",
+        f"Logged in as `{user}` until {format_time(token.info.expires_ms)}. The token is saved in context `{name}`.",
     )
 
 
@@ -243,20 +255,15 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
 @cluster_option
 @pass_output
 def logout(output: Output, cluster: str) -> None:
-    """End the log-in, and remove its token from the context.
+    """Log out, and remove the login token from the context.
 
     $ quiesce users logout
     """
     name, context = _find_tls_context(cluster)
     if context.token:
-        # The token may have expired, or may be revoked. The token of `quiesce init` has no user.
+        # The token may already be expired or revoked. The token created by `quiesce init` belongs to no user.
         with (
-            Client(
-                cluster,
-                timeout=TIMEOUT_S,
-                follow_primary=False,
-                **find_credentials(cluster) | {"token": context.token},
-            ) as client,
+            _connect_with_token(cluster, context.token) as client,
             suppress_errors(NotAuthenticated, reasons.unknown_token, reasons.unknown_user),
         ):
             client.users.revoke_tokens()
@@ -264,13 +271,17 @@ def logout(output: Output, cluster: str) -> None:
     output.print_result({"context": name}, f"Logged out of context `{name}`.")
 
 
+def _connect_with_token(cluster: str, token: str) -> Client:
+    return Client(cluster, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token})
+
+
 def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
-    """Return the name and the context with these addresses. It must have a certificate."""
+    """Return the name and settings of the context for these addresses, which must include a CA certificate."""
     named_context = find_context_by_address(cluster, get_selected_context())
     if named_context is None or not named_context[1].ca:
         raise click.UsageError(
-            f"No context has the address {cluster} and a certificate. Add one with --ca first: "
-            "quiesce context add --help"
+            f"No context with a CA certificate is configured for {cluster}. Add one with --ca first. "
+            "See `quiesce context add --help`."
         )
     return named_context
 
@@ -278,7 +289,7 @@ def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
 def _store_token(context_name: str, token: str, cluster_id: str = "") -> None:
     contexts = read_contexts()
     context = contexts.contexts[context_name]
-    # If the context has the id of another cluster, commands must still warn.
+    # Never overwrite a stored id: commands must still detect that a different cluster now uses these addresses.
     stored_cluster_id = context.cluster_id or cluster_id
     contexts.contexts[context_name] = msgspec.structs.replace(context, token=token, cluster_id=stored_cluster_id)
     write_contexts(contexts)

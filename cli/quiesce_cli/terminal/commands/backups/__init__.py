@@ -1,1 +1,1 @@
-"""The commands that make backups, look after them, and bring data back."""
+"""Commands that create and maintain backups, and restore or recover data from them."""

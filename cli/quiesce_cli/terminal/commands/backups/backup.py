@@ -38,16 +38,31 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, StagedProgress, pass_output
 
-# With the lines before them and a warning, they are ten lines.
+# Few enough that the default output, including the preceding messages and a warning, fits in ten lines.
 _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "Protection")
 
 
-@click.command(name="backup", cls=MutatingCommand)
+class _BackupCommand(MutatingCommand):
+    """Explains why a path is rejected, because users of file backup tools such as restic tend to pass one."""
+
+    allow_extra_args = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        extra_args = super().parse_args(ctx, args)
+        if extra_args and not ctx.resilient_parsing:
+            ctx.fail(
+                f"Unexpected argument `{extra_args[0]}`. This command backs up the cluster's databases, not files. "
+                "Use --database NAME to select a database, or --repository NAME to choose where the backup is stored."
+            )
+        return extra_args
+
+
+@click.command(name="backup", cls=_BackupCommand)
 @click.option(
     "--repository",
     type=NAMED_REPOSITORY,
     metavar="NAME",
-    help="Target: a repository of the coordinator (see its configuration).",
+    help="Repository to back up to, as named in the coordinator's configuration.",
 )
 @click.option(
     "--node",
@@ -55,10 +70,10 @@ _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "
     shell_complete=complete_nodes,
     type=click.IntRange(min=1),
     metavar="ID",
-    help="Replica to back up (default: the coordinator chooses).",
+    help="Node to read the backup from (default: chosen automatically).",
 )
 @names_option(
-    "--database", "databases", shell_complete=complete_databases, help="Back up only this database. Repeatable."
+    "--database", "databases", shell_complete=complete_databases, help="Back up only this database. Can be repeated."
 )
 @click.option("--lease", "lease_ms", type=DURATION, help=LEASE_HELP)
 @click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M.")
@@ -69,10 +84,18 @@ _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "
     show_default=True,
     help=DRAIN_HELP,
 )
-@click.option("--full", is_flag=True, help="Upload all records again, and share no data with older snapshots.")
-@click.option("--create-repository", is_flag=True, help="Create a lost plain repository again, with its locks.")
-@click.option("--dry-run", is_flag=True, help="Only show which replica would be used, and why.")
-@click.option("--detach", is_flag=True, help="Do not wait for the end. `quiesce jobs show --watch` follows the backup.")
+@click.option("--full", is_flag=True, help="Upload all records instead of reusing data from earlier snapshots.")
+@click.option(
+    "--create-repository",
+    is_flag=True,
+    help="Recreate a lost repository with its original object lock period. Only works for unencrypted repositories.",
+)
+@click.option("--dry-run", is_flag=True, help="Show which replica would be used and why, without starting a backup.")
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Start the backup and return immediately. Follow it with `quiesce jobs show --watch`.",
+)
 @coordinator_option
 @pass_output
 def run_backup(
@@ -89,13 +112,15 @@ def run_backup(
     detach: bool,
     coordinator: str,
 ) -> None:
-    """Take a snapshot of one replica while the cluster serves.
+    """Back up the cluster's databases without interrupting service.
 
     $ quiesce backup --rate-limit 50M
 
-    The replica is drained, read at one log position, and returned to service. If no replica can be drained, because a
-    node is down or the cluster has only one, the backup reads a serving replica at low priority. The backup continues
-    after Ctrl-C. `quiesce jobs` shows it. To see its steps, add `--output wide`.
+    The backup drains one replica (takes it out of service), reads a consistent snapshot from it, and returns it to
+    service. If no replica can be spared, because a node is down or the cluster has only one node, the backup reads
+    from a serving replica at low priority.
+
+    Ctrl-C does not cancel the backup. Use `quiesce jobs` to follow its progress. To see each step, add `--output wide`.
     """
     backups = connect_coordinator(coordinator).backups
     if dry_run:
@@ -124,7 +149,9 @@ def preview_backup(output: Output, backups: Backups, databases: Sequence[str], n
     selected = candidates[0]
 
     def format_choice(candidate: BackupCandidate) -> str:
-        return "used" if candidate == selected else "next" if candidate.eligible else "not eligible"
+        if candidate == selected:
+            return "used"
+        return "next" if candidate.eligible else "not eligible"
 
     columns = [Column("node", "node_id", str), Column("choice", format_choice), Column("reason")]
     output.print_rows(candidates, columns, selected, candidates=candidates)
@@ -133,20 +160,21 @@ def preview_backup(output: Output, backups: Backups, databases: Sequence[str], n
 
 
 def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False) -> str:
-    """Show a job until it ends, and then its snapshot, whose id it returns.
+    """Show the progress of a backup job until it finishes, print the new snapshot, and return the snapshot id.
 
-    As text, this takes ten lines at most, unless it is `detailed`.
+    Text output is limited to ten lines unless `detailed` is set.
 
     Raises:
-        NodesDiverged: the snapshot is published, but a node had other records than the snapshot at its log position.
+        NodesDiverged: the snapshot was published, but a node's records differed from it at the same log position.
     """
     detailed = detailed or output.output_format != "text"
     job = _show_backup_progress(output, responses, detailed=detailed)
     if job.backup.reread_reason:
         output.print_message(
-            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
-            "This snapshot is right. See docs/how-backups-work.md."
+            "Warning: the incremental backup did not match the replica's checksums, so all records were read again: "
+            f"{job.backup.reread_reason}. The new snapshot is correct. See docs/how-backups-work.md."
         )
+
     details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository).proto
     properties = build_snapshot_properties(details.summary)
     if not detailed:
@@ -158,7 +186,10 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
 
 
 def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, detailed: bool) -> Job:
-    """Show a bar, and return the ended job. `detailed`: also show each event, and progress without a terminal."""
+    """Show the progress of a backup job until it finishes, and return the job's final state.
+
+    With `detailed`, also print every job event, and report progress even if the output is not a terminal.
+    """
     job = Job()
     waits = RepositoryWaitPrinter(output)
     try:
@@ -169,13 +200,15 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
                     output.print_message(f"Backup {response.job.id}", job_id=response.job.id)
                 if response.HasField("job"):
                     job = response.job
+
+                progress = response.progress
                 if detailed:
+                    # The events already report waits for the repository.
                     for event in response.events:
                         output.print_message(format_job_event(event), job_id=job.id, event=event)
-                progress = response.progress
-                # With `detailed`, the events say this.
-                if not detailed:
+                else:
                     waits.show(progress.repository_wait)
+
                 if not (detailed or output.animated):
                     continue
                 if progress.unit == "packs":
@@ -185,7 +218,7 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
                     bars.show_stage("Snapshot", progress.done, progress.total, progress.unit, uploaded=uploaded)
     except (KeyboardInterrupt, Unavailable) as error:
         if job.id:
-            when = " when the coordinator answers again" if isinstance(error, Unavailable) else ""
+            when = " when the coordinator is reachable again" if isinstance(error, Unavailable) else ""
             output.print_message(f"The backup continues{when}. Follow it with: quiesce jobs show --watch {job.id}")
         raise
     return job

@@ -1,4 +1,4 @@
-"""quiesce snapshots diff."""
+"""quiesce snapshots diff: compares a database at a recovery point with another point, or with the live data."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ _MAX_VALUE_WIDTH = 80
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
 )
-@names_option("--class", "classes", help="Only this class and its sub-classes. Repeatable.")
+@names_option("--class", "classes", help="Compare only this class and its subclasses. Can be repeated.")
 @click.option("--records", is_flag=True, help="List each record that differs.")
-@click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
+@click.option("--fields", is_flag=True, help="List each record that differs, including the field values.")
 @add_point_options
 @add_source_options
 @cluster_option
@@ -58,32 +58,36 @@ def run_diff(
     source: Source,
     cluster: str | None,
 ) -> None:
-    """Show what has changed since a snapshot or a time.
+    """Show what changed since a snapshot or a point in time.
 
     $ quiesce snapshots diff latest --database shop
 
-    SNAPSHOT is an id, `latest`, or a file. It is compared with the snapshot OTHER, or else with the database as it is
-    now. Records are paired by id. A record that differs only in its version is equal.
+    SNAPSHOT is a snapshot id, `latest`, or a snapshot file. It is compared with the snapshot OTHER, or with the live
+    database if you omit OTHER. Records are matched by id, and differences in the version number alone are ignored.
 
-    --at and --before stand for SNAPSHOT, or else for OTHER.
+    To compare a point in time with the live database, use --at or --before. Add SNAPSHOT to compare that snapshot
+    with the point in time instead.
 
     The exit code is 0 if nothing differs, and 11 otherwise.
     """
     sides = [source.select(name) for name in (snapshot, other) if name is not None]
     sides += (source.select(None, target) for target in targets)
     if not 1 <= len(sides) <= 2:
-        raise click.UsageError("Give one or two states to compare: SNAPSHOT, --at or --before.")
+        raise click.UsageError("Specify one or two recovery points to compare, using SNAPSHOT, --at or --before.")
+
     with ExitStack() as stack:
         before = stack.enter_context(open_point(sides[0], database))
         print_point(output, before.point)
         if len(sides) == 2:
-            after = stack.enter_context(open_point(before.exact_source if sides[0] == sides[1] else sides[1], database))
+            # Resolve identical arguments only once, because the meaning of `latest` may change in between.
+            after_source = before.exact_source if sides[0] == sides[1] else sides[1]
+            after = stack.enter_context(open_point(after_source, database))
             print_point(output, after.point)
             diff = DatabaseDiff(PointView(before.database), PointView(after.database), classes)
             after_text = str(after)
             after_json = after.identify()
         else:
-            # With the address of a repository, the option has not looked for a cluster.
+            # Compare with the live database. --cluster is not resolved yet if --repository is an address.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
             client = stack.enter_context(
                 Client(cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
@@ -92,16 +96,20 @@ def run_diff(
             diff = DatabaseDiff(PointView(before.database), view, classes)
             after_text = "now"
             after_json = {"snapshot": None, "cluster_id": client.cluster_id or "", "exists": view is not None}
+
         output.print_message(f"Database `{database}`, from {before} to {after_text}.")
         if not after_json.get("exists", True):
-            output.print_message(f"The cluster has no database `{database}` now.")
+            output.print_message(f"Database `{database}` does not currently exist in the cluster.")
         elif not diff.is_same_database or before.snapshot.cluster_id != after_json["cluster_id"]:
             output.print_message(
-                "Note: the database was replaced, or is in another cluster. Equal ids may name unrelated records."
+                "Note: the database was replaced or belongs to another cluster, "
+                "so records with the same id may be unrelated."
             )
+        # Iterate even if no records are printed, because this computes the counts for the summary.
         for difference in diff.iter_records():
             if records or fields:
                 _print_record(output, difference, with_fields=fields)
+
     _print_summary(output, diff, {"database": database, "before": before.identify(), "after": after_json})
     if diff.total:
         raise reasons.databases_differ(database=database, count=diff.total)
@@ -122,7 +130,8 @@ def _print_record(output: Output, difference: RecordDifference, *, with_fields: 
         output.print_document({"type": "record", **json_form, **details})
         return
     lines = [f"{_SIGNS[difference.change]} {difference.rid} {difference.class_name}"]
-    lines += (f"    {_format_field(output, field, both_sides=difference.change == 'changed')}" for field in fields)
+    is_changed = difference.change == "changed"
+    lines += (f"    {_format_field(output, field, both_sides=is_changed)}" for field in fields)
     output.print_text("\n".join(map(escape_to_single_line, lines)))
 
 
@@ -134,16 +143,19 @@ def _format_field(output: Output, field: Difference, *, both_sides: bool = True)
 
 
 def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) -> None:
+    """Print the schema differences, the record counts per class, and the totals."""
     json_form = diff.summarize()
     if output.structured:
         output.print_result(sides | json_form, "")
         return
     for difference in diff.schema:
         line = f"{_SIGNS[classify_difference(difference)]} {difference.kind} {difference.name}"
-        output.print_text(
-            escape_to_single_line(f"{line}: {_format_field(output, difference)}" if difference.path else line)
-        )
-    if rows := [row for row in diff.counts.values() if row.differences or output.output_format == "wide"]:
+        if difference.path:
+            line += f": {_format_field(output, difference)}"
+        output.print_text(escape_to_single_line(line))
+
+    rows = [row for row in diff.counts.values() if row.differences or output.output_format == "wide"]
+    if rows:
         counts: list[Column[Any]] = [Column(name, right=True) for name in ("before", "after", *_SIGNS)]
         output.print_rows(rows, [Column("class", "name"), *counts], {})
     summary = ", ".join(f"{json_form[name]:,} {name}" for name in (*_SIGNS, "unchanged"))

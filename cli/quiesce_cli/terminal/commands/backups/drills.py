@@ -35,13 +35,13 @@ from quiesce_core.snapshot.manifest import LATEST
     shell_complete=complete_policies,
     default="",
     metavar="NAME",
-    help="Use the newest snapshot of this policy. The result counts for the policy.",
+    help="Test this policy's latest snapshot, and record the result in the policy's status.",
 )
 @click.option(
     "--repository",
     type=NAMED_REPOSITORY,
     metavar="NAME",
-    help="Repository of the snapshot (default: the main repository).",
+    help="Repository that contains the snapshot (default: the main repository).",
 )
 @assert_option
 @add_source_cluster_option
@@ -56,17 +56,19 @@ def run_drill(
     source_cluster: str,
     coordinator: str,
 ) -> None:
-    """Restore SNAPSHOT, or the newest one, and check it.
+    """Test that a snapshot can be restored. SNAPSHOT defaults to the latest snapshot.
 
     $ quiesce drill --policy nightly
 
-    The drill restores the snapshot into a temporary node on the coordinator's machine, starts the node, and counts its
-    records. Then it stops the node, and compares the indexes with the records, and the content id with that of the
-    snapshot. At the end it deletes the node. The drill continues after Ctrl-C.
-    `quiesce jobs list --kind drill` shows earlier drills.
+    The drill restores the snapshot into a temporary node on the coordinator's host, starts the node, and counts its
+    records. It then stops the node, and checks that the indexes match the records and that the data matches the
+    snapshot's checksum. Finally, it deletes the node.
+
+    Ctrl-C does not cancel the drill. To list earlier drills, run `quiesce jobs list --kind drill`.
     """
     if policy and (snapshot_id or repository or source_cluster):
-        raise click.UsageError("Give a policy or a snapshot, not both.")
+        raise click.UsageError("--policy cannot be combined with SNAPSHOT, --repository or --source-cluster.")
+
     # Without --source-cluster, the coordinator chooses `latest` from the lineage of its cluster.
     resolved_id = snapshot_id
     if source_cluster:
@@ -78,13 +80,13 @@ def run_drill(
 
 
 def follow_drill(output: Output, responses: Iterator[JobProgress]) -> None:
-    """Show a drill until it ends, and then its report."""
+    """Show the progress of a drill until it finishes, then print its report."""
     job = _show_drill_progress(output, responses)
     output.print_result(job, format_drill(job))
 
 
 def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Job:
-    """Print each step of a drill once, with a progress bar if the step counts its work. Return the ended job."""
+    """Print each step of a drill as it starts, with a progress bar if available. Return the job's final state."""
     job = Job()
     step = ""
     try:
@@ -113,7 +115,7 @@ def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Jo
 
 
 def format_drill(job: Job) -> str:
-    """Return the report of a successful drill, or else its state and its error."""
+    """Return the report of a successful drill, or the state and error of any other drill."""
     if job.state != JOB_STATE_SUCCEEDED:
         return format_job(job)
     lines = {
@@ -126,10 +128,9 @@ def format_drill(job: Job) -> str:
     }
     if job.drill.HasField("restored_end"):
         base_id = job.drill.proven_from_snapshot_id
-        lines["Replay"] = (
-            f"snapshot {base_id} and its changes give this one"
-            if base_id
-            else "skipped, because the archive does not join an earlier snapshot to this one"
-        )
+        if base_id:
+            lines["Replay"] = f"snapshot {base_id} plus the archived changes matches this snapshot"
+        else:
+            lines["Replay"] = "skipped, because the archive does not cover the period since an earlier snapshot"
         lines["End of archive"] = f"restored, at {format_point(job.drill.restored_end)}"
     return format_properties(lines)

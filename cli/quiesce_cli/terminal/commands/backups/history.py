@@ -1,4 +1,4 @@
-"""quiesce history: the statements that have changed a database, and the versions of a record."""
+"""quiesce history: lists the archived statements that changed a database, or the versions of one record."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from quiesce_cli.terminal.source.routes import open_route
 
 
 def _parse_past_time_ms(text: str) -> int:
-    """Return a time as `--at` reads it, or a duration until now, in Unix milliseconds."""
+    """Parse a time in the syntax of `--at`, or a duration before now such as `2h`, into Unix milliseconds."""
     with contextlib.suppress(ValueError):
         return max(clock_ms() - parse_duration_ms(text), 1)
     return parse_time_ms(text)
@@ -32,23 +32,38 @@ PAST_TIME = ParsedValue("time", _parse_past_time_ms)
 
 
 @click.command(name="history")
-@click.option("--database", required=True, shell_complete=complete_databases, metavar="NAME", help="The database.")
-@click.option("--since", "since_ms", type=PAST_TIME, help='Only from this time on, like 09:30 or "2 hours ago".')
-@click.option("--until", "until_ms", type=PAST_TIME, help="Only up to this time.")
-@click.option("--user", metavar="NAME", help="Only what this user has written.")
-@click.option("--class", "class_name", metavar="NAME", help="Only statements that changed this class.")
-@click.option("--min-records", type=COUNT, metavar="N", help="Only statements that changed so many records.")
-@click.option("--record", type=RECORD_ID, help="Show the versions of this record, like '#12:5'.")
-@click.option("--limit", type=click.IntRange(1), default=20, metavar="N", help="The newest so many.  [default: 20]")
+@click.option(
+    "--database",
+    required=True,
+    shell_complete=complete_databases,
+    metavar="NAME",
+    help="Database to show the history of.",
+)
+@click.option(
+    "--since", "since_ms", type=PAST_TIME, help='Only show changes since this time, for example 09:30 or "2 hours ago".'
+)
+@click.option("--until", "until_ms", type=PAST_TIME, help="Only show changes made up to this time.")
+@click.option("--user", metavar="NAME", help="Only show changes made by this user.")
+@click.option("--class", "class_name", metavar="NAME", help="Only show statements that changed this class.")
+@click.option("--min-records", type=COUNT, metavar="N", help="Only show statements that changed at least N records.")
+@click.option("--record", type=RECORD_ID, help="Show the version history of this record, for example '#12:5'.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=20,
+    metavar="N",
+    help="Show only the N most recent entries.  [default: 20]",
+)
 @add_source_options
 @add_source_cluster_option
 @pass_output
 def show_history(output: Output, /, source: Source, **options: Any) -> None:
-    """List the statements that have changed a database, the newest last.
+    """List the statements that changed a database, in chronological order.
 
     $ quiesce history --database shop --since 09:45 --min-records 100
 
-    It needs continuous backup. `quiesce undo` and `--before` take the id of a statement.
+    This command requires continuous backup. To revert a statement, pass its id to `quiesce undo`. To access the data
+    as it was before the statement, pass the id to the --before option of commands such as `quiesce recover`.
     """
     filters = {name: value for name, value in options.items() if value is not None}
     history = open_route(source).read_history(**filters)
@@ -56,7 +71,7 @@ def show_history(output: Output, /, source: Source, **options: Any) -> None:
         output.print_message(f"Warning: {warning}")
     if history.more:
         kind = "versions" if history.versions else "statements"
-        output.print_message(f"There are earlier {kind}. Use --until, other filters, or --limit.")
+        output.print_message(f"There are earlier {kind}. To see them, raise --limit or use a filter such as --until.")
     history.versions.reverse()
     history.statements.reverse()
     if "record" in filters:

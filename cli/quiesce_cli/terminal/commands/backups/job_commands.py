@@ -43,11 +43,11 @@ def jobs_group(ctx: click.Context, coordinator: str) -> None:
 
 @jobs_group.command(name="list")
 @click.option("--kind", type=click.Choice(("backup", "recovery", "drill")), help="List only jobs of this kind.")
-@count_option("--limit", type=click.IntRange(min=1), default=20, help="Maximum number of jobs of each kind.")
+@count_option("--limit", type=click.IntRange(min=1), default=20, help="Maximum number of jobs to list for each kind.")
 @coordinator_option
 @pass_output
 def list_jobs(output: Output, kind: str | None, limit: int, coordinator: str) -> None:
-    """List the jobs, the latest first.
+    """List jobs, newest first.
 
     $ quiesce jobs list --limit 5
     """
@@ -82,8 +82,10 @@ def _describe_state(job: Job) -> str:
 
 
 def _resolve_job_id(backups: Backups, job_id: str) -> str:
-    """Return the id that an argument means. Without any job, `latest` stays, and the coordinator refuses it."""
-    return next((job.id for job in backups.list(limit=1)), job_id) if job_id == "latest" else job_id
+    """Resolve `latest` to the id of the newest backup job. If there is none, the coordinator rejects `latest`."""
+    if job_id != "latest":
+        return job_id
+    return next((job.id for job in backups.list(limit=1)), job_id)
 
 
 def _find_job(client: Coordinator, job_id: str) -> Job:
@@ -96,15 +98,17 @@ def _find_job(client: Coordinator, job_id: str) -> Job:
 
 @jobs_group.command("show")
 @click.argument("job_id", shell_complete=complete_jobs)
-@click.option("--watch", is_flag=True, help="Follow the job to its end, and fail if it fails.")
+@click.option("--watch", is_flag=True, help="Show progress until the job finishes, and exit with an error if it fails.")
 @coordinator_option
 @pass_output
 def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None:
-    """Show or watch a job, or the `latest` backup.
+    """Show the details or progress of a job.
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
+
+    Use `latest` as JOB_ID to select the most recent backup.
     """
-    # A watcher also waits for a coordinator that restarts.
+    # --watch does not use the short timeout, so that it survives a coordinator restart.
     client = connect_coordinator(coordinator, None if watch else TIMEOUT_S)
     job = _find_job(client, _resolve_job_id(client.backups, job_id))
     if not watch:
@@ -123,7 +127,7 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
 @coordinator_option
 @pass_output
 def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Cancel a job. The replica of a backup returns to service.
+    """Cancel a backup or recovery. A replica that was drained for the backup returns to service.
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
@@ -131,10 +135,10 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
     kind = _find_job(client, job_id).kind
     if kind == JOB_KIND_RECOVERY:
         recovery = client.recoveries.cancel(job_id).proto
-        text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
+        text = recovery.error.message or f"Recovery {recovery.id} has already succeeded."
         output.print_result(recovery, text)
         return
-    # The coordinator answers that a drill cannot be cancelled.
+    # Drills cannot be cancelled. The request is sent anyway, so that the coordinator reports the error.
     service = client.drills if kind == JOB_KIND_DRILL else client.backups
     job = service.cancel(job_id).proto
     output.print_result(job, f"Backup {job.id}: {format_enum(job, 'state')}.")

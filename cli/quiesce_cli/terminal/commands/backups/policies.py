@@ -53,8 +53,8 @@ from quiesce_core.base.advanced_option import AdvancedOption
 _POLL_INTERVAL_S = 0.2
 _SHOWN_RUNS = 3
 _CONTINUOUS_NOTE = (
-    "\nContinuous backup is on. The recovery window begins with a snapshot, which is taken now if it is missing. "
-    "`quiesce status` shows the window."
+    "\nContinuous backup is on. The recovery window starts at a snapshot, so one is taken now if needed. "
+    "Run `quiesce status` to see the window."
 )
 
 
@@ -62,7 +62,7 @@ _CONTINUOUS_NOTE = (
 @coordinator_option
 @click.pass_context
 def policies_group(ctx: click.Context, coordinator: str) -> None:
-    """Manage scheduled backups. Without a subcommand: list.
+    """Manage backup policies, which schedule backups and set their retention. Lists the policies by default.
 
     $ quiesce policies
     """
@@ -78,7 +78,7 @@ def _parse_keep_within_ms(text: str) -> int:
     if re.search(r"[0-9]\s*m(?![a-z])", text):
         raise ValueError(
             f"the unit `m` in `{text}` is ambiguous: it means months in restic, and minutes in other options. "
-            "Write days or minutes, for example 210d or 7min"
+            "Specify days or minutes, for example 210d or 7min"
         )
     return parse_duration_ms(text)
 
@@ -86,11 +86,11 @@ def _parse_keep_within_ms(text: str) -> int:
 def check_retention_rules(rules: RetentionRules) -> None:
     """Refuse `--keep-at-least` without another rule, because nothing would ever be removed."""
     if rules.minimum and not any(value for field, value in rules.ListFields() if field.name != "minimum"):
-        raise click.UsageError("--keep-at-least needs another --keep option, for example --keep-last 7.")
+        raise click.UsageError("--keep-at-least requires another --keep option, for example --keep-last 7.")
 
 
 def format_retention_rules(rules: RetentionRules) -> str:
-    """Return the rules as text, such as `last 7, daily 30`; without rules `everything`."""
+    """Format retention rules, for example as `last 7, daily 30`. Return `everything` if no rule is set."""
     parts = [f"last {rules.keep_last}"] if rules.keep_last else []
     parts += [f"{period} {getattr(rules, period)}" for period in PERIODS if getattr(rules, period)]
     if rules.within_ms:
@@ -101,19 +101,20 @@ def format_retention_rules(rules: RetentionRules) -> str:
 
 
 def _parse_assertion(text: str) -> tuple[str, str]:
-    # The SQL engine takes long to import.
+    """Parse `DATABASE:QUERY` into the database name and the query. Raises ValueError."""
+    # Imported here because the SQL engine is slow to import.
     from quiesce.sql.parsing.parser import parse_statement
     from quiesce.sql.syntax import Select
 
     database, separator, query = text.partition(":")
     if not separator or not database.strip():
-        raise ValueError('write the database and a query, such as shop:"SELECT count(*) > 0 FROM Order"')
+        raise ValueError('expected a database and a query, such as shop:"SELECT count(*) > 0 FROM Order"')
     try:
         statement = parse_statement(query)
     except QuiesceError as error:
         raise ValueError(error.message()) from None
     if not isinstance(statement, Select):
-        raise ValueError("an assertion is a SELECT")  # noqa: TRY004  click reports a ValueError
+        raise ValueError("an assertion must be a SELECT statement")  # noqa: TRY004  click reports a ValueError
     return database, query.strip()
 
 
@@ -122,12 +123,12 @@ assert_option = click.option(
     "assertions",
     type=ParsedValue("DATABASE:QUERY", _parse_assertion),
     multiple=True,
-    help="A query that must be true in a restore drill. Repeatable.",
+    help="SQL query that must return true on the restored data for a restore drill to pass. Can be repeated.",
 )
 
 
 def _spec_option(flag: str, value_type: Any, help_text: str, **settings: Any) -> Callable[[Any], Any]:
-    """Return the option for the keyword of `PolicySettings` with the same name. The coordinator knows its default."""
+    """Return an option for the `PolicySettings` key of the same name. The coordinator supplies the default."""
     return click.option(flag, type=value_type, help=help_text, **settings)
 
 
@@ -137,53 +138,65 @@ _names_option = partial(_spec_option, multiple=True, metavar="NAME")
 _cron_option = partial(_spec_option, metavar="EXPRESSION")
 
 _SPEC_OPTIONS = (
-    _cron_option("--cron", str, "Schedule, such as '30 2 * * *' or @daily."),
-    _spec_option("--every", _SECONDS, "Run at this interval. The minimum is 1m."),
-    _spec_option("--zone", str, "Time zone, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
-    _advanced_option("--jitter", _SECONDS, "Spread policies with the same schedule over this time."),
+    _cron_option("--cron", str, "Backup schedule in cron syntax, such as '30 2 * * *' or @daily."),
+    _spec_option("--every", _SECONDS, "Interval between backups, for example 6h. The minimum is 1m."),
+    _spec_option("--zone", str, "Time zone of the schedule, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
+    _advanced_option(
+        "--jitter", _SECONDS, "Spread start times over this period, so that policies do not all start at the same time."
+    ),
     _advanced_option(
         "--overlap",
         click.Choice(["skip", "wait", "cancel"]),
-        "If the previous run has not ended: skip the new run, wait, or cancel the previous run.  [default: skip]",
+        "What to do if the previous backup is still running: skip the new backup, wait, or cancel the previous one."
+        "  [default: skip]",
     ),
     _advanced_option(
         "--missed",
         click.Choice(["run-once", "skip"]),
-        "If no coordinator was running: start one run for all missed ones, or none.  [default: run-once]",
+        "What to do about backups missed while no coordinator was running: run one backup to catch up, or skip them."
+        "  [default: run-once]",
     ),
-    _advanced_option("--retries", COUNT, "Maximum retries of a run.  [default: 3]"),
+    _advanced_option("--retries", COUNT, "Maximum number of times to retry a failed backup.  [default: 3]"),
     _advanced_option(
         "--retry-pause",
         _SECONDS,
-        "Pause before the first retry. It doubles each time.  [default: 1m]",
+        "Delay before the first retry. The delay doubles with each further retry.  [default: 1m]",
     ),
-    _names_option("--database", str, "Back up only this database. Repeatable.", shell_complete=complete_databases),
-    _spec_option("--repository", NAMED_REPOSITORY, "Repository, if not the default one.", metavar="NAME"),
-    _names_option("--copy-to", NAMED_REPOSITORY, "Copy the snapshots to this one, too. Repeatable."),
-    _spec_option("--continuous", _SECONDS, "Keep each second of this period restorable."),
+    _names_option("--database", str, "Back up only this database. Can be repeated.", shell_complete=complete_databases),
+    _spec_option(
+        "--repository", NAMED_REPOSITORY, "Back up to this repository instead of the default one.", metavar="NAME"
+    ),
+    _names_option("--copy-to", NAMED_REPOSITORY, "Also copy each snapshot to this repository. Can be repeated."),
+    _spec_option(
+        "--continuous",
+        _SECONDS,
+        "Enable continuous backup, so that you can restore to any point in time within this period, for example 7d.",
+    ),
     _spec_option("--rate-limit", SIZE, "Maximum bytes read per second, for example 50M."),
     _advanced_option("--lease", _SECONDS, LEASE_HELP),
     _advanced_option("--drain", click.Choice(DRAIN_MODES), f"{DRAIN_HELP}  [default: auto]"),
-    _cron_option("--drill-cron", str, "Schedule of test restores (`quiesce drill`)."),
-    _spec_option("--drill-every", _SECONDS, "Their interval, instead of --drill-cron."),
+    _cron_option("--drill-cron", str, "Schedule for restore drills (test restores), in cron syntax."),
+    _spec_option("--drill-every", _SECONDS, "Interval between restore drills. An alternative to --drill-cron."),
     assert_option,
-    _spec_option("--keep-last", COUNT, "Keep this many of the newest snapshots."),
-    # Only one of the periods is listed, because the help must fit a screen.
+    _spec_option("--keep-last", COUNT, "Keep the COUNT most recent snapshots."),
+    # To keep --help short, the other periods are listed only by --help-all.
     _spec_option(
         "--keep-daily",
         COUNT,
-        "Keep the last snapshot of each of this many days. Also --keep-hourly, -weekly, -monthly and -yearly.",
+        "Keep the last COUNT daily snapshots. See also --keep-hourly, --keep-weekly, --keep-monthly and --keep-yearly.",
     ),
-    _advanced_option("--keep-hourly", COUNT, "The same for hours."),
-    _advanced_option("--keep-weekly", COUNT, "The same for weeks."),
-    _advanced_option("--keep-monthly", COUNT, "The same for months."),
-    _advanced_option("--keep-yearly", COUNT, "The same for years."),
+    _advanced_option("--keep-hourly", COUNT, "Keep the last COUNT hourly snapshots (the newest of each hour)."),
+    _advanced_option("--keep-weekly", COUNT, "Keep the last COUNT weekly snapshots (the newest of each week)."),
+    _advanced_option("--keep-monthly", COUNT, "Keep the last COUNT monthly snapshots (the newest of each month)."),
+    _advanced_option("--keep-yearly", COUNT, "Keep the last COUNT yearly snapshots (the newest of each year)."),
     _spec_option(
         "--keep-within",
         ParsedValue("duration", lambda text: _parse_keep_within_ms(text) / 1000),
-        "Keep all younger snapshots, for example 48h or 30d.",
+        "Keep all snapshots taken within this period, for example 48h or 30d.",
     ),
-    _advanced_option("--keep-at-least", COUNT, "Keep at least this many snapshots.  [default: 1]"),
+    _advanced_option(
+        "--keep-at-least", COUNT, "Keep at least COUNT snapshots, regardless of other rules.  [default: 1]"
+    ),
 )
 
 
@@ -195,13 +208,13 @@ def _add_spec_options(function: Decorated) -> Decorated:
 
 
 def _collect_settings(option_values: dict[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments of the client for the options that were given."""
+    """Convert the options that the user specified into keyword arguments for the client's policy methods."""
     settings = {name: value for name, value in option_values.items() if value not in (None, ())}
     if "database" in settings:
         settings["databases"] = settings.pop("database")
     for prefix, flag_prefix in (("", "--"), ("drill_", "--drill-")):
         if f"{prefix}cron" in settings and f"{prefix}every" in settings:
-            raise click.UsageError(f"Give {flag_prefix}cron or {flag_prefix}every, not both.")
+            raise click.UsageError(f"Specify either {flag_prefix}cron or {flag_prefix}every, not both.")
     return settings
 
 
@@ -211,7 +224,7 @@ def _collect_settings(option_values: dict[str, Any]) -> dict[str, Any]:
 @coordinator_option
 @pass_output
 def create_policy(output: Output, /, name: str, coordinator: str, **option_values: Any) -> None:
-    """Create a policy, which is a scheduled backup. It needs --cron or --every.
+    """Create a policy that runs backups on a schedule. Either --cron or --every is required.
 
     $ quiesce policies create nightly --cron "30 2 * * *" --keep-daily 30
     """
@@ -227,20 +240,22 @@ def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: di
     for warning in policy.warnings:
         output.print_message(f"Warning: {warning}.")
     if policy.paused:
-        outlook = f"It starts no runs until you resume it: quiesce policies update {policy.spec.name} --resume"
+        outlook = f"No backups are scheduled until you resume it: quiesce policies update {policy.spec.name} --resume"
     else:
-        outlook = f"Next run: {_format_next_run(policy)}.{_CONTINUOUS_NOTE if changes.get('continuous') else ''}"
+        outlook = f"Next run: {_format_next_run(policy)}."
+        if changes.get("continuous"):
+            outlook += _CONTINUOUS_NOTE
     output.print_result(policy, f'Policy "{policy.spec.name}" {verb}. {outlook}')
 
 
 @policies_group.command("update", cls=MutatingCommand)
 @click.argument("name", shell_complete=complete_policies)
-@click.option("--pause/--resume", default=None, help="Start no further runs, or start runs again.")
-@click.option("--all-databases", is_flag=True, help="Back up all databases, also future ones.")
-@click.option("--no-copies", is_flag=True, help="Copy no more snapshots to other repositories.")
-@click.option("--no-continuous", is_flag=True, help="Turn continuous backup off.")
-@click.option("--no-drill", is_flag=True, help="Schedule no more test restores.")
-@click.option("--no-assertions", is_flag=True, help="Remove all assertions.")
+@click.option("--pause/--resume", default=None, help="Pause or resume the policy's schedule.")
+@click.option("--all-databases", is_flag=True, help="Back up all databases, including any created later.")
+@click.option("--no-copies", is_flag=True, help="Stop copying snapshots to other repositories.")
+@click.option("--no-continuous", is_flag=True, help="Disable continuous backup.")
+@click.option("--no-drill", is_flag=True, help="Disable scheduled restore drills.")
+@click.option("--no-assertions", is_flag=True, help="Remove all queries that were added with --assert.")
 @_add_spec_options
 @coordinator_option
 @pass_output
@@ -257,27 +272,29 @@ def update_policy(
     no_assertions: bool,
     **option_values: Any,
 ) -> None:
-    """Change some settings of a policy, or pause or resume it.
+    """Update, pause or resume a policy.
 
     $ quiesce policies update nightly --zone Europe/Berlin
 
-    A --keep-… option with 0 removes that rule. --assert replaces all assertions.
+    Settings that you do not specify are left unchanged. To remove a retention rule, set it to 0, for example
+    --keep-daily 0. --assert replaces all existing assertions.
     """
     settings = _collect_settings(option_values)
-    for flag, keyword in (
-        (all_databases, "databases"),
-        (no_copies, "copy_to"),
-        (no_continuous, "continuous"),
-        (no_drill, "drill_cron"),
-        (no_drill, "drill_every"),
-        (no_assertions, "assertions"),
+    for should_clear, setting, options in (
+        (all_databases, "databases", "--all-databases and --database"),
+        (no_copies, "copy_to", "--no-copies and --copy-to"),
+        (no_continuous, "continuous", "--no-continuous and --continuous"),
+        (no_drill, "drill_cron", "--no-drill and --drill-cron"),
+        (no_drill, "drill_every", "--no-drill and --drill-every"),
+        (no_assertions, "assertions", "--no-assertions and --assert"),
     ):
-        if flag and keyword in settings:
-            raise click.UsageError(f"Two options contradict each other about {keyword}.")
-        if flag:
-            settings[keyword] = None
+        if should_clear and setting in settings:
+            raise click.UsageError(f"{options} cannot be used together.")
+        if should_clear:
+            settings[setting] = None
     if not settings and pause is None:
-        raise click.UsageError("Nothing to change. See --help for the options.")
+        raise click.UsageError("Nothing to change. Specify at least one setting, or --pause or --resume.")
+
     policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.update(name, paused=pause, **settings).proto
     verbs = ["changed"] if settings else []
     if pause is not None:
@@ -289,7 +306,7 @@ def update_policy(
 @coordinator_option
 @pass_output
 def list_policies(output: Output, coordinator: str) -> None:
-    """List the policies by name.
+    """List the backup policies, sorted by name.
 
     $ quiesce policies list
     """
@@ -312,7 +329,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 @coordinator_option
 @pass_output
 def show_policy(output: Output, name: str, coordinator: str) -> None:
-    """Show one policy with its next runs and its event log.
+    """Show a policy's settings, upcoming runs and event log.
 
     $ quiesce policies show nightly
     """
@@ -323,6 +340,7 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
 
 
 def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) -> str:
+    """Format a policy's settings and status, followed by its event log. Times are in the policy's time zone."""
     spec = policy.spec
     zone = _get_zone(policy)
     properties = {
@@ -331,9 +349,11 @@ def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) ->
         "Next run": _format_next_run(policy),
         "Later runs": ", ".join(format_time(run.at_ms, zone) for run in next_runs if run.at_ms > policy.next_ms),
         "Databases": ", ".join(spec.databases) or "all",
-        "Repository": spec.repository or "default of the coordinator",
+        "Repository": spec.repository or "the coordinator's default",
         "Copies": "; ".join(map(format_copy_status, policy.copies)),
-        "Continuous": spec.continuous_ms and f"{format_exact_duration(spec.continuous_ms)}; see `quiesce status`",
+        "Continuous": f"{format_exact_duration(spec.continuous_ms)}; see `quiesce status`"
+        if spec.continuous_ms
+        else "",
         "Keeps": format_retention_rules(spec.retention),
         "Last success": format_time(policy.last_success_ms, zone) if policy.last_success_ms else "never",
         "Last job": policy.job_id,
@@ -350,15 +370,16 @@ def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) ->
 
 @policies_group.command("run", cls=MutatingCommand)
 @click.argument("name", shell_complete=complete_policies)
-@click.option("--wait", is_flag=True, help="Follow the backup to its end, and fail if it fails.")
+@click.option("--wait", is_flag=True, help="Wait for the backup to finish, and exit with an error if it fails.")
 @coordinator_option
 @pass_output
 def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
-    """Start a run now, or after the current one. `quiesce jobs` shows it.
+    """Run a policy's backup now.
 
     $ quiesce policies run nightly
 
-    For the retention rules, its snapshot never replaces a scheduled one.
+    If the policy is already running a backup, the new backup is queued. Use `quiesce jobs` to follow its progress.
+    Running an extra backup does not cause scheduled snapshots to be deleted sooner.
     """
     policies = connect_coordinator(coordinator, TIMEOUT_S).policies
     if wait:
@@ -375,10 +396,10 @@ def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
 
 
 def _wait_for_next_job(output: Output, policies: Policies, backups: Backups, name: str, previous_job_id: str) -> str:
-    """Return the id of the first job of a policy after another one. The wait ends with the runs of the policy.
+    """Poll a policy until it starts a job other than `previous_job_id`, and return the new job's id.
 
     Raises:
-        UnknownJob: the run has ended without a job.
+        UnknownJob: the policy's run finished without starting a job.
     """
     while True:
         policy = policies.get(name)
@@ -386,7 +407,7 @@ def _wait_for_next_job(output: Output, policies: Policies, backups: Backups, nam
             with suppress_errors(reasons.unknown_job):
                 return backups.get(policy.job_id).id
         if not policy.running:
-            output.print_message(f"The backup has not started: {escape_to_single_line(policy.last_error)}")
+            output.print_message(f"The backup did not start: {escape_to_single_line(policy.last_error)}")
             raise reasons.unknown_job(job_id=policy.job_id)
         time.sleep(_POLL_INTERVAL_S)
 
@@ -408,17 +429,19 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
 
 
 def _describe_policy_loss(policy: Policy) -> str:
-    """Return what is lost if a policy is deleted, for `Output.confirm_change`."""
-    return (
+    """Return the confirmation prompt for deleting a policy."""
+    text = (
         f'This deletes policy "{policy.spec.name}" ({format_schedule(policy.spec.schedule)}). '
         f"Next run: {format_time(policy.next_ms)}. Last success: {format_time(policy.last_success_ms)}. "
-        "Its snapshots are kept, and no rule deletes them any more."
-        + (" Continuous backup ends, and so does each watch." if policy.spec.continuous_ms else "")
+        "Its snapshots are kept, and retention no longer applies to them."
     )
+    if policy.spec.continuous_ms:
+        text += " Continuous backup and all database watches will stop."
+    return text
 
 
 def _get_zone(policy: Policy) -> tzinfo | None:
-    """Return the time zone of a policy; None, which is the local zone, if this machine does not know it."""
+    """Return the policy's time zone, or None (local time) if that zone is not installed on this machine."""
     try:
         return ZoneInfo(policy.spec.schedule.zone or "UTC")
     except (ZoneInfoNotFoundError, ValueError, OSError):
@@ -440,28 +463,33 @@ def format_drill_schedule(policy: Policy) -> str:
     """Return the schedule of a policy's restore drills, and when the next one is due."""
     if not policy.spec.HasField("drill"):
         return "not scheduled"
-    due = (
-        "one is running now"
-        if policy.drill.running
-        else f"next at {format_time(policy.drill.next_ms, _get_zone(policy))}"
-    )
+    if policy.drill.running:
+        due = "one is running now"
+    else:
+        due = f"next at {format_time(policy.drill.next_ms, _get_zone(policy))}"
     return f"{format_schedule(policy.spec.drill.schedule)}, {due}"
 
 
 def format_policy_state(policy: Policy) -> str:
     """Return the state of a policy in a few words."""
-    labels = [
-        "ALARM" if policy.alarm else "",
-        "running" if policy.running else "paused" if policy.paused else "",
-        f"{policy.failures} failed" if policy.failures else "",
-        f"{format_amount(policy.drill.failures, 'drills')} failed" if policy.drill.failures else "",
-        *(f"copy to {copies.repository} failed" for copies in policy.copies if copies.failures),
-    ]
-    return ", ".join(label for label in labels if label) or "waiting"
+    labels = []
+    if policy.alarm:
+        labels.append("ALARM")
+    if policy.running:
+        labels.append("running")
+    elif policy.paused:
+        labels.append("paused")
+    if policy.failures:
+        labels.append(f"{policy.failures} failed")
+    if policy.drill.failures:
+        labels.append(f"{format_amount(policy.drill.failures, 'drills')} failed")
+    labels += [f"copy to {copies.repository} failed" for copies in policy.copies if copies.failures]
+    return ", ".join(labels) or "waiting"
 
 
 def format_copy_status(copies: policies_pb2.PolicyCopies) -> str:
     """Return the state of the copies in one repository."""
     if copies.failures:
         return f"{copies.repository}, {copies.failures} failed: {copies.last_error}"
-    return f"{copies.repository}, {'not complete yet' if copies.behind else 'complete'}"
+    state = "not complete yet" if copies.behind else "complete"
+    return f"{copies.repository}, {state}"

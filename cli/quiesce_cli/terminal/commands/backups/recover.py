@@ -1,4 +1,9 @@
-"""quiesce recover, which brings data of a snapshot into the running cluster, and how recoveries are shown."""
+"""quiesce recover: copies data from a backup into the running cluster.
+
+A recovery covers either a whole database or a "part": selected classes or records. The command first makes a dry
+run, whose result is called the plan, and asks the user to confirm it. `quiesce undo` and `quiesce jobs` reuse the
+functions that confirm and display recoveries.
+"""
 
 from __future__ import annotations
 
@@ -45,23 +50,34 @@ from quiesce_cli.terminal.source.files import find_passphrase
 from quiesce_cli.terminal.source.options import add_point_options, pass_source
 from quiesce_cli.terminal.source.point import Source, print_point
 
-# The changes of a part that are shown before the question.
+# How many changes of a partial recovery are shown before the confirmation prompt.
 _PREVIEWED_CHANGES = 10
-_NOT_SHOWN = "The records are not shown, because that needs the right `read`."
+_NOT_SHOWN = "The records are not shown, because viewing them requires the `read` right."
 
 
 @click.command(name="recover", cls=MutatingCommand)
 @click.argument("snapshot", required=False, shell_complete=complete_snapshots)
 @click.option(
-    "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
+    "--database",
+    required=True,
+    shell_complete=complete_databases,
+    metavar="NAME",
+    help="Database to recover, as it is named in the backup.",
 )
-@click.option("--as", "target_database", metavar="NAME", help="Its name in the cluster (default: the same).")
-@click.option("--replace", is_flag=True, help="Take the name of a database, which is kept.")
+@click.option(
+    "--as",
+    "target_database",
+    metavar="NAME",
+    help="Recover into a database with this name (default: the original name).",
+)
+@click.option(
+    "--replace", is_flag=True, help="Replace the existing database. The old database is renamed, not deleted."
+)
 @add_point_options
 @add_part_options
 @coordinator_repository_option
-@click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--detach", is_flag=True, help="Do not wait for the end.")
+@click.option("--dry-run", is_flag=True, help="Show what would be recovered, without changing anything.")
+@click.option("--detach", is_flag=True, help="Start the recovery without waiting for it to finish.")
 @add_yes_option
 @coordinator_option
 @pass_source
@@ -69,16 +85,18 @@ _NOT_SHOWN = "The records are not shown, because that needs the right `read`."
 def recover_snapshot(
     output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], source: Source, **options: Any
 ) -> None:
-    """Bring a database of a snapshot, or a part of one, into the running cluster.
+    """Recover a database or selected records from a backup into the running cluster.
 
     $ quiesce recover latest --database shop --as shop_yesterday
 
-    SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The records of a part get
-    their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
+    SNAPSHOT is a snapshot id, `latest`, or a snapshot file. A recovered database becomes visible only when it is
+    complete. If you recover selected records, they keep their original ids, and no records are deleted.
+
+    The recovery runs as a background job, so Ctrl-C does not cancel it.
     """
-    # An unset variable of the shell must not select the newest snapshot, or replace the database that is the source.
+    # An unset shell variable must not silently select the latest snapshot, or replace the original database.
     if "" in (snapshot, options["target_database"]):
-        raise click.UsageError("SNAPSHOT and the name after --as must not be empty.")
+        raise click.UsageError("SNAPSHOT and the value of --as must not be empty.")
     options["target_database"] = options["target_database"] or ""
     source = source.select(snapshot, *targets)
     run_recovery(output, source, source.file, **parse_part_options(**options))
@@ -87,12 +105,12 @@ def recover_snapshot(
 def run_recovery(
     output: Output, source: Source, file: Path | None, *, dry_run: bool = False, detach: bool = False, **options: Any
 ) -> None:
-    """Make a dry run, ask the user, and recover from `file`, or else from the snapshot of `source`.
+    """Plan, confirm and run a recovery from a snapshot file, or from `source` if `file` is None.
 
-    `options` are those of `recoveries.run`.
+    The file is first uploaded to the coordinator. `options` are passed on to `recoveries.run`.
     """
     options |= {"repository": source.repository, "source_cluster": source.source_cluster}
-    # It has its own client, because the shared one would keep the upload until the console ends.
+    # Use a dedicated client, because the shared client would keep the upload alive until the console exits.
     with create_coordinator(source.coordinator) as coordinator:
         if file is not None:
             # The coordinator keeps the file while this stream is open: until the client is closed.
@@ -106,9 +124,9 @@ def run_recovery(
             return stream_protos(job.watch())
 
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
-            # `latest` and a time may mean another state by now.
+            # Use the exact point that the user confirmed: `latest` or a time may resolve differently by now.
             request = plan.recovery.request
-            target = source.target and RecoveryTarget(position=request.point.position)
+            target = RecoveryTarget(position=request.point.position) if source.target else None
             job = run(request.snapshot_id, at=target, **options)
             return stream_protos(job.watch())
 
@@ -123,29 +141,43 @@ def confirm_and_run(
     dry_run: bool,
     detach: bool,
 ) -> None:
-    """Show a dry run, ask the user, and follow the job. The functions get a limit for changes, and the plan."""
+    """Preview a recovery or undo with a dry run, ask for confirmation, and then run it.
+
+    Args:
+        output: displays the preview, the prompt and the progress.
+        start_dry_run: starts the dry run. Its argument is the number of changes to preview, or 0 for all.
+        start_job: starts the real job. Its argument is the plan, which is the finished dry run.
+        dry_run: stop after the preview.
+        detach: return as soon as the real job has started.
+    """
     change_limit = 0 if dry_run else _PREVIEWED_CHANGES
     preview = _ChangePreview(output, change_limit)
     try:
         dry_run_events = wait_for_coordinator(output, lambda: start_dry_run(change_limit))
         plan = _follow_events(output, dry_run_events, preview.show_changes)
     except NotApplied as error:
-        # These errors say that a dry run lists the records.
+        # These errors refer the user to the list of records, so explain why no list was printed.
         if is_error(error, reasons.records_conflict, reasons.undo_conflict) and not preview.count:
             output.print_message(_NOT_SHOWN)
         raise
+
+    report = plan.recovery.report
+    # True for an undo, or for a recovery of selected classes or records. False if a whole database is recovered.
+    is_record_level = report.HasField("part")
     if plan.recovery.request.HasField("at"):
         print_point(output, plan.recovery.request.point)
-    if plan.recovery.report.records and plan.recovery.report.HasField("part") and not preview.count:
+    if report.records and is_record_level and not preview.count:
         output.print_message(_NOT_SHOWN)
     if dry_run:
         output.print_result(plan, f"{describe_plan(plan)}\nDry run: nothing was changed.")
         return
-    if plan.recovery.report.HasField("part") and not changes_anything(plan.recovery.report.part):
+    if is_record_level and not changes_anything(report.part):
         output.print_result(plan, describe_result(plan))
         return
+
     output.confirm_change(lambda: describe_plan(plan))
-    if output.confirmed and plan.recovery.report.HasField("part") and not plan.recovery.report.part.atomic:
+    # --yes skips the prompt, which would have included this warning.
+    if output.confirmed and is_record_level and not report.part.atomic:
         output.print_message(NOT_ATOMIC)
     events = wait_for_coordinator(output, lambda: start_job(plan))
     if detach:
@@ -156,7 +188,7 @@ def confirm_and_run(
 
 
 def _check_file(path: Path, passphrase_file: Path | None) -> str:
-    """Find a cut file or a wrong passphrase before the upload, and return the passphrase."""
+    """Detect a truncated file or a wrong passphrase before the upload, and return the passphrase."""
     # Imported here, because `quiesce jobs` does not need it.
     from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 
@@ -173,7 +205,11 @@ def _follow_upload(output: Output, responses: Iterator[UploadResponse], size_byt
 
 
 class _ChangePreview:
-    """Prints the changes of a part. With a limit, they are only messages before the real recovery."""
+    """Prints the planned changes of a partial recovery.
+
+    With a limit, only the first changes are printed, as messages. With a limit of 0 (--dry-run), all changes are
+    printed as the command's result.
+    """
 
     def __init__(self, output: Output, limit: int) -> None:
         self._output = output
@@ -188,11 +224,11 @@ class _ChangePreview:
             elif self.count <= self._limit and not self._output.structured:
                 self._output.print_message(format_planned_record(record))
             elif self.count == self._limit + 1 and not self._output.structured:
-                self._output.print_message("There are more changes. `--dry-run` shows all.")
+                self._output.print_message("There are more changes. Use `--dry-run` to see all of them.")
 
 
 def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
-    """Show a recovery until it ends, and then its result."""
+    """Show the progress of a recovery until it finishes, then print its result."""
     job = _follow_events(output, events)
     output.print_result(job, describe_result(job))
 
@@ -202,7 +238,10 @@ def _follow_events(
     events: Iterator[JobProgress],
     on_changes: Callable[[Iterable[PlannedRecord]], None] = lambda _: None,
 ) -> Job:
-    """Show the progress of a recovery or a dry run, and return its last state."""
+    """Show the progress of a recovery or dry run, and return the job's final state.
+
+    `on_changes` is called with each batch of planned record changes that the job reports.
+    """
     job = Job()
     try:
         with ExitStack() as stack:
@@ -222,7 +261,7 @@ def _follow_events(
     except (KeyboardInterrupt, Unavailable):
         if job.id and job.state == JOB_STATE_RUNNING:
             output.print_message(
-                f"The recovery continues. Follow it with `quiesce jobs show --watch {job.id}`, or end it with "
+                f"The recovery continues. Follow it with `quiesce jobs show --watch {job.id}`, or cancel it with "
                 f"`quiesce jobs cancel {job.id}`."
             )
         raise
@@ -230,27 +269,29 @@ def _follow_events(
 
 
 def describe_plan(plan: Job) -> str:
-    """Return what the recovery would do. The first line has all that a user must know before it starts."""
+    """Describe what the recovery would do. The first line contains everything that the user needs to confirm it."""
     report = plan.recovery.report
     if report.HasField("part"):
         return describe_part(plan)
     text = f"This recovers {_describe_source(plan)} as database `{report.database}`."
     if report.whole_database.replaced_database:
         records = format_amount(report.whole_database.replaced_records, "records")
-        text += f" The present `{report.database}` has {records}, and stays under another name."
+        text += f" The existing `{report.database}` contains {records}, and will be kept under another name."
     return "\n".join([text, *_describe_missing_indexes(report)])
 
 
 def describe_result(job: Job) -> str:
-    """Return what a recovery has done, and what the user should do next."""
+    """Describe what a recovery did, and what the user should do next."""
     report = job.recovery.report
     if report.HasField("part"):
         return describe_part(job, lists_skipped=True)
     lines = [f"Recovered {_describe_source(job)} as database `{report.database}`."]
     if replaced := report.whole_database.replaced_database:
-        lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
+        lines.append(f"The replaced database was kept. To delete it: quiesce databases drop {quote(replaced)}")
     lines += _describe_missing_indexes(report)
-    lines.append("Parts of this database can be recovered only from later snapshots. Make one: quiesce backup")
+    lines.append(
+        "Take a new snapshot now, so that you can recover individual records into this database later: quiesce backup"
+    )
     return "\n".join(lines)
 
 
@@ -262,19 +303,19 @@ def _describe_source(job: Job) -> str:
 
 def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
     return [
-        f"Warning: index `{name}` was not built at the time of the snapshot. Create it again."
+        f"Warning: index `{name}` was not yet built when the snapshot was taken. Create it again."
         for name in report.whole_database.missing_indexes
     ]
 
 
 def format_recovery_state(job: Job) -> str:
-    """Return the state of a recovery as a word, with its step while it runs."""
+    """Return the state of a recovery, followed by its current step if it is running."""
     state = format_enum(job, "state")
     return f"{state}: {job.recovery.progress.step}" if job.recovery.progress.step else state
 
 
 def format_recovery(job: Job) -> str:
-    """Return the properties of a recovery, one on each line."""
+    """Format the properties of a recovery, one per line."""
     request = job.recovery.request
     progress = job.recovery.progress
     return format_properties(

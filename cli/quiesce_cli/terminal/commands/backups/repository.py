@@ -40,7 +40,7 @@ from quiesce_cli.terminal.options import (
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import open_repository
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.outline import describe_archive
 from quiesce_core.repository.archive.promotions import PromotionMarkers, list_marked_clusters
@@ -61,15 +61,18 @@ from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protec
 from quiesce_core.repository.storage.storage import KEYS
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
+from quiesce_core.snapshot.manifest import Manifest
 
 _repository_argument = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
 
 
 @click.group(name="repository")
 def repository_group() -> None:
-    """Create, check, repair and copy repositories, and manage their keys. Only `accept` needs a cluster.
+    """Create, check, repair and copy backup repositories, and manage their keys.
 
     $ quiesce repository init s3://backups/shop
+
+    All subcommands except `accept` work without a running cluster.
     """
 
 
@@ -80,20 +83,28 @@ repository_group.add_command(run_repository_repair)
 
 @repository_group.command("init")
 @click.argument("repository", type=NEW_REPOSITORY, metavar="ADDRESS")
-@click.option("--key-file", type=click.Path(path_type=Path), help="Encrypt the repository. The cluster gets this key.")
-@click.option("--recovery-key-file", type=click.Path(path_type=Path), help="A second key, to be kept at another place.")
+@click.option(
+    "--key-file",
+    type=click.Path(path_type=Path),
+    help="Encrypt the repository. This file holds the key that the cluster will use. Requires --recovery-key-file.",
+)
+@click.option(
+    "--recovery-key-file",
+    type=click.Path(path_type=Path),
+    help="File with a second key for disaster recovery. Store it outside the cluster.",
+)
 @click.option(
     "--lock-days",
     type=click.IntRange(1, MAX_LOCK_DAYS),
     metavar="DAYS",
-    help="For this time, snapshots cannot be deleted from the S3 bucket.",
+    help="Protect each snapshot from deletion for this many days, using S3 Object Lock.",
 )
 @click.option(
     "--compression",
     type=click.Choice(COMPRESSIONS),
     default=DEFAULT_COMPRESSION,
     show_default=True,
-    help="lz4 is faster, and stores more bytes.",
+    help="Compression algorithm. lz4 is faster but compresses less.",
 )
 @pass_output
 def init_repository(
@@ -104,15 +115,19 @@ def init_repository(
     lock_days: int | None,
     compression: Compression,
 ) -> None:
-    """Create a repository. A plain one is also created by the first backup.
+    """Create a backup repository.
 
     $ quiesce repository init s3://backups/shop
 
-    With both key files, the repository is encrypted. A file that does not exist is created with a new random key. An
-    existing file may contain any passphrase. If QUIESCE_KEY_FILE is set, a plain repository is refused.
+    To encrypt the repository, specify both --key-file and --recovery-key-file. Each file may contain any passphrase.
+    If a file does not exist, it is created with a new random key.
+
+    This command is optional for unencrypted repositories, because the first backup creates them. Unencrypted
+    repositories are rejected if QUIESCE_KEY_FILE is set.
     """
     if (key_file is None) is not (recovery_key_file is None):
         raise click.UsageError("An encrypted repository needs both --key-file and --recovery-key-file.")
+
     keys: dict[str, str] = {}
     lines = [f"Repository {repository} created."]
     if key_file is not None and recovery_key_file is not None:
@@ -120,19 +135,25 @@ def init_repository(
             CLUSTER_LABEL: _select_new_key(_read_or_create_key_file(key_file), CLUSTER_LABEL),
             RECOVERY_LABEL: _select_new_key(_read_or_create_key_file(recovery_key_file), RECOVERY_LABEL),
         }
-        if len({*keys.values()}) == 1:
-            raise InvalidRequest(detail="both files contain the same key")
+        if keys[CLUSTER_LABEL] == keys[RECOVERY_LABEL]:
+            raise InvalidRequest(
+                detail="--key-file and --recovery-key-file contain the same key. Use two different keys"
+            )
         write_command = format_write_command("", [repository], [key_file, recovery_key_file])
         lines = [
             f"Encrypted repository {repository} created.",
             f"Copy {key_file} to all nodes and coordinators, and set {KEY_FILE_VARIABLE} to its path.",
-            f"Move {recovery_key_file} to a safe place outside of the cluster. Without a key, the snapshots are lost.",
-            f"A key needs the objects `format.json` and `keys/`. A recovery kit does not: `{write_command}`",
+            f"Move {recovery_key_file} to a safe place outside the cluster. You cannot restore without a key.",
+            (
+                "The keys only work while `format.json` and `keys/` exist in the repository. "
+                f"To protect against their loss, write a recovery kit: `{write_command}`"
+            ),
         ]
+
     repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0, compression)
     if lock_days:
         lines.append(
-            f"A snapshot cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after its backup."
+            f"Snapshots cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after they are taken."
         )
     settings = {"encrypted": bool(keys), "lock_days": lock_days or 0, "compression": compression}
     output.print_result(settings, "\n".join(lines), repository=repository)
@@ -141,9 +162,19 @@ def init_repository(
 @repository_group.command("copy")
 @_repository_argument
 @click.argument("target", type=REPOSITORY)
-@click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Only this snapshot or `latest`, no changes.")
+@click.option(
+    "--snapshot",
+    "snapshot_id",
+    default="",
+    metavar="ID",
+    help="Copy only this snapshot (an id or `latest`), without the archived changes.",
+)
 @click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
-@click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
+@click.option(
+    "--allow-unlocked",
+    is_flag=True,
+    help="Copy even if the target has no object lock, or a shorter lock period than the source.",
+)
 @add_source_cluster_option
 @key_file_option()
 @pass_output
@@ -160,29 +191,22 @@ def copy_repository_snapshots(
 
     $ quiesce repository copy /mnt/backups s3://backups/shop
 
-    Only objects that the target lacks, or has lost, are transferred. The command fails unless the copy is then whole.
+    Only objects that are missing from TARGET are transferred. The command fails if the resulting copy is incomplete.
 
-    If the repositories have different keys, QUIESCE_KEY_FILE names a file with
-    one key in each line. A missing target is created with the locks of the source. If the source is encrypted, create
-    the target with `quiesce repository init` first.
+    If TARGET does not exist, it is created with the same object lock period as the source. If the source is
+    encrypted, create TARGET with `quiesce repository init` first. If the two repositories use different keys, list
+    both in the key file, one per line.
     """
     source = open_repository(repository)
     lock_days = 0 if allow_unlocked else source.protection.lock_days
     destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
     damages: list[QuiesceError] = []
-    if snapshot_id:
-        manifests = [find_snapshot(source, snapshot_id, source_cluster)]
-    elif (
-        not (manifests := select_cluster_snapshots(source.list_snapshots(damages.append), source_cluster))
-        and not damages
-    ):
-        raise UnknownSnapshot(
-            snapshot_id=f"of cluster {source_cluster}" if source_cluster else "to copy", repository=source.location
-        )
-    copied = list[str]()
+    manifests = _select_snapshots_to_copy(source, snapshot_id, source_cluster, damages)
+
+    copied: list[str] = []
     change_files = 0
     throttle = Throttle(rate_limit)
-    # The markers come first, so that an interrupted copy does not offer the history of a replaced cluster.
+    # Copy the promotion markers first, so that an interrupted copy never offers the history of a replaced cluster.
     for cluster_id in sorted(list_marked_clusters(source) & {manifest.cluster_id for manifest in manifests}):
         with _collect_damage(damages):
             PromotionMarkers(source, cluster_id).copy_to(destination)
@@ -190,19 +214,27 @@ def copy_repository_snapshots(
         with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied.append(manifest.snapshot_id)
-    for timeline_id in [] if snapshot_id else list_archived_timelines(source):
+
+    # Unless one snapshot was requested, also copy the change files. Fill any gaps in the copy, then append new files.
+    timeline_ids = [] if snapshot_id else list_archived_timelines(source)
+    for timeline_id in timeline_ids:
         if not source_cluster or any(manifest.timeline_id == timeline_id for manifest in manifests):
             with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
                 original = Archive(source, timeline_id)
                 copy = Archive(destination, timeline_id)
                 change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
                 change_files += copy_archive(original, copy, bar.update, throttle).files
+                # Report the first gap that remains, if any.
                 for hole in describe_archive(copy).lost_numbers:
-                    raise destination.build_damage_error(copy.format_name(hole.start), "the source lacks it, too")
+                    raise destination.build_damage_error(
+                        copy.format_name(hole.start), "it is also missing from the source"
+                    )
+
     if damages:
         command = shlex.join(["quiesce", "status", "--repository", target])
-        output.print_message(f"The copy is incomplete, but has all that is undamaged. See `{command}`.")
+        output.print_message(f"The copy is incomplete, but all undamaged data was copied. See `{command}`.")
         raise damages[0]
+
     text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
     if already_present := len(manifests) - len(copied):
         text += f" Already there: {format_amount(already_present, 'snapshots')}."
@@ -214,9 +246,22 @@ def copy_repository_snapshots(
     output.print_result(json_form, text, protection=protection.to_message())
 
 
+def _select_snapshots_to_copy(
+    source: Repository, snapshot_id: str, source_cluster: str, damages: list[QuiesceError]
+) -> list[Manifest]:
+    """Return the requested snapshot, or all snapshots of `source_cluster`. Unreadable ones are added to `damages`."""
+    if snapshot_id:
+        return [find_snapshot(source, snapshot_id, source_cluster)]
+    manifests = select_cluster_snapshots(source.list_snapshots(damages.append), source_cluster)
+    if not manifests and not damages:
+        description = f"of cluster {source_cluster}" if source_cluster else "to copy"
+        raise UnknownSnapshot(snapshot_id=description, repository=source.location)
+    return manifests
+
+
 @contextlib.contextmanager
 def _collect_damage(damages: list[QuiesceError]) -> Iterator[None]:
-    """Let a copy continue after damage, so that the damage costs only what depends on it."""
+    """Append damage errors to `damages` instead of raising them, so that the unaffected data is still copied."""
     try:
         yield
     except QuiesceError as error:
@@ -231,12 +276,13 @@ def _collect_damage(damages: list[QuiesceError]) -> Iterator[None]:
 @coordinator_option
 @pass_output
 def accept_repository(output: Output, repository: str, coordinator: str) -> None:
-    """Accept a changed id, encryption or lock of a repository.
+    """Accept a change to a repository's id, encryption or lock period.
 
     $ quiesce repository accept default
 
-    The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
-    also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
+    The cluster stops using a repository whose id, encryption or lock period changes unexpectedly. Run this command to
+    confirm that the change was intended. The command also allows policies to copy snapshots to a repository with a
+    shorter lock period. Requires the `admin` role.
     """
     snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
     status = snapshots.list_repositories(repository)[0].proto
@@ -251,7 +297,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
 
 @repository_group.group("keys")
 def keys_group() -> None:
-    """Manage the keys of an encrypted repository. No snapshot has to be written again.
+    """Manage the keys of an encrypted repository. Changing keys does not rewrite existing snapshots.
 
     $ quiesce repository keys list s3://backups/shop
     """
@@ -262,11 +308,14 @@ def keys_group() -> None:
 @key_file_option()
 @pass_output
 def list_keys(output: Output, repository: str) -> None:
-    """List the keys, and when each was last tested. Successful restore drills test the key of the cluster.
+    """List a repository's keys and when each was last tested.
 
     $ quiesce repository keys list s3://backups/shop
+
+    A successful restore drill counts as a test of the cluster's key.
     """
-    keys = repository_keys.summarise_keys(_open_encrypted_repository(repository)[1].inner)
+    _, objects = _open_encrypted_repository(repository)
+    keys = repository_keys.summarise_keys(objects.inner)
     columns: list[Column[repository_keys.KeySummary]] = [
         Column("id"),
         Column("created", "created_ms", output.format_past_time),
@@ -279,11 +328,11 @@ def list_keys(output: Output, repository: str) -> None:
 @keys_group.command("add")
 @_repository_argument
 @click.argument("key_file", type=click.Path(path_type=Path))
-@click.option("--label", required=True, help="Who uses the key.")
+@click.option("--label", required=True, help="Label that identifies who uses the key.")
 @key_file_option()
 @pass_output
 def add_repository_key(output: Output, repository: str, key_file: Path, label: str) -> None:
-    """Add the key in a file. If the file does not exist, it is created with a new random key.
+    """Add a key to a repository. If KEY_FILE does not exist, it is created with a new random key.
 
     $ quiesce repository keys add s3://backups/shop auditor.key --label auditor
     """
@@ -300,17 +349,21 @@ def add_repository_key(output: Output, repository: str, key_file: Path, label: s
 @key_file_option()
 @pass_output
 def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
-    """Remove a key. To protect new snapshots from its owner, run `keys rotate` as well.
+    """Remove a key from a repository.
 
     $ quiesce repository keys remove s3://backups/shop 3fa9c1d0
+
+    To make sure that the key's owner cannot decrypt future snapshots, also run `keys rotate`.
     """
-    objects = _open_for_key_change(repository)[1]
+    _, objects = _open_for_key_change(repository)
     slot = f"{KEYS}/{key_id}.json"
     if slot not in {info.name for info in objects.inner.list_objects(KEYS)}:
         command = shlex.join(["quiesce", "repository", "keys", "list", repository])
         raise InvalidRequest(detail=f"there is no key `{key_id}`; see `{command}`")
     if slot == objects.keyring.slot:
-        raise InvalidRequest(detail="this command uses the key itself; use another one to remove it")
+        raise InvalidRequest(
+            detail=f"cannot remove key {key_id}, because this command is using it. Specify another key with --key-file"
+        )
     output.confirm_change(lambda: f"This removes key {key_id} of repository {repository}.")
     repository_keys.remove_key(objects.inner, slot)
     output.print_result({"id": key_id, "removed": True}, f"Key {key_id} removed.")
@@ -323,41 +376,48 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
 @key_file_option()
 @pass_output
 def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) -> None:
-    """Encrypt new snapshots with a new master key. Only the key of this command and the recovery key stay valid.
+    """Encrypt future snapshots with a new master key.
 
     $ quiesce repository keys rotate s3://backups/shop recovery-kit.toml
 
-    The file is the recovery kit, or contains the recovery key. If it does not exist, it gets a new recovery key, and
-    the old one is removed. The key in QUIESCE_KEY_FILE stays valid. If that key has leaked, first add a new one with
-    `keys add`, give it to all daemons, and run this command with the new key.
+    Only two keys remain valid: the recovery key, and the cluster's key, which this command reads from --key-file or
+    QUIESCE_KEY_FILE. If the cluster's key has leaked, first add a new key with `keys add` and install it on all
+    daemons. Then run this command with the new key.
+
+    RECOVERY_KEY_FILE is the recovery kit, or a file that contains the recovery key. If the file does not exist, it is
+    created with a new recovery key, and the old recovery key is removed.
     """
     repository_id, objects = _open_for_key_change(repository)
     recovery_key = _resolve_key(objects, repository_id, recovery_key_file, RECOVERY_LABEL)
     if recovery_key == objects.keyring.user_key:
         raise InvalidRequest(
-            detail=f"{recovery_key_file} contains the key that this command uses. Set {KEY_FILE_VARIABLE} to the key "
-            "file of the cluster"
+            detail=f"{recovery_key_file} contains the key that this command uses, but the recovery key must be a "
+            f"different one. Set {KEY_FILE_VARIABLE} to the cluster's key file"
         )
-    # The key of the cluster comes last. Until it opens the new master key, new snapshots use the old one, so both keys
-    # open them even if this command is interrupted.
+
+    # The cluster's key must come last. Backups use the old master key until the cluster's key can unlock the new one,
+    # so both keys can decrypt every snapshot even if this command is interrupted.
     keys = {RECOVERY_LABEL: recovery_key, CLUSTER_LABEL: objects.keyring.user_key}
+    # A key slot stores the master keys, encrypted with one user key. Slots that neither key opens will be removed.
     slots = repository_keys.read_key_slots(objects.inner)
     keyrings = (repository_keys.open_key_slots(objects.inner, repository_id, slots, [key]) for key in keys.values())
-    removed_slots = sorted(slots.keys() - {keyring.slot for keyring in keyrings if keyring})
+    kept_slots = {keyring.slot for keyring in keyrings if keyring}
+    removed_slots = sorted(slots.keys() - kept_slots)
     removed_keys = ", ".join(f"{parse_key_id(name)} ({slots[name].label})" for name in removed_slots) or "none"
     output.confirm_change(lambda: f"This removes all other keys of repository {repository}: {removed_keys}.")
     repository_keys.rotate_keys(objects, repository_id, keys, clock_ms())
+
     cluster_key_file = os.environ[KEY_FILE_VARIABLE]
-    is_kit = read_key_file(recovery_key_file).kit is not None
-    write_command = format_write_command(
-        str(recovery_key_file) if is_kit else "", [] if is_kit else [repository], [] if is_kit else [recovery_key_file]
-    )
+    if read_key_file(recovery_key_file).kit is not None:
+        write_command = format_write_command(str(recovery_key_file))
+    else:
+        write_command = format_write_command("", [repository], [recovery_key_file])
     lines = [
         f"Repository {repository} has a new master key.",
         f"Keys that stay valid: the cluster's key in {cluster_key_file}, the recovery key in {recovery_key_file}.",
         f"Keys that were removed: {removed_keys}.",
-        "If a key that stays has leaked, its holder can read new snapshots. To replace it: docs/runbooks/key-leaked.md",
-        f"Now write the recovery kit again: `{write_command}`",
+        "Anyone who has a valid key can read new snapshots. If one has leaked, see docs/runbooks/key-leaked.md",
+        f"Now update the recovery kit: `{write_command}`",
     ]
     json_form = {
         "repository": repository,
@@ -373,19 +433,23 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
 @click.argument("key_file", type=click.Path(path_type=Path))
 @pass_output
 def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
-    """Check that a key or a recovery kit opens the repository. The right to read is enough.
+    """Check that a key or recovery kit can open a repository. Only read access is required.
 
     $ quiesce repository keys test s3://backups/shop recovery-kit.toml
     """
     contents = read_key_file(key_file)
     if contents.kit:
-        # Its recovery keys come last. They need the test, because drills test the key of the cluster.
+        # Try the recovery keys first (a kit lists them last), because restore drills already test the cluster's key.
         contents = KeyFile(contents.keys[::-1], contents.kit)
     repository_id, objects = _open_encrypted_repository(repository, contents)
     objects.refuse_if_read_only()
     lines = [f"The key in {key_file} opens {repository}."]
     if contents.kit and not has_current_master_keys(contents.kit, repository_id, objects.keyring):
-        lines.append(f"This kit is old, so it needs `keys/`. Write it again: `{format_write_command(str(key_file))}`")
+        lines.append(
+            "This kit is out of date, so it only works while `keys/` exists in the repository. "
+            f"Update it: `{format_write_command(str(key_file))}`"
+        )
+
     is_recorded = True
     try:
         repository_keys.record_key_test(objects.inner, objects.keyring.slot, clock_ms())
@@ -397,7 +461,7 @@ def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
 
 
 def _open_for_key_change(repository: str) -> tuple[str, EncryptedStore]:
-    """Return the id and the storage of an encrypted repository that has its format file and its keys."""
+    """Like `_open_encrypted_repository`, but fail if the format file or the key objects are missing."""
     repository_id, objects = _open_encrypted_repository(repository)
     objects.refuse_if_read_only()
     return repository_id, objects
@@ -412,40 +476,52 @@ def _open_encrypted_repository(repository: str, key: str | KeyFile = "") -> tupl
 
 
 def _read_or_create_key_file(path: Path) -> KeyFile:
-    """Return the keys in a file. If there is no file, create it with a new key, readable for its owner only."""
+    """Read a key file. If it does not exist, first create it with a random key, readable only by its owner."""
     if not os.path.lexists(path):
         write_user_file(path, f"{generate_key()}\n".encode(), secret=True)
     return read_key_file(path)
 
 
 def _select_new_key(key_file: KeyFile, label: str) -> str:
-    """Return the key in a file that a repository gets. The cluster's file may have one line for each repository."""
+    """Return the key to add to a repository: a key file's first key, or a kit's first key for this label.
+
+    A key file can contain several keys, because the cluster's file may have one line per repository.
+    """
     if key_file.kit is None:
-        return next(iter(list_spellings(key_file.keys[0])), key_file.keys[0])
+        typed_key = key_file.keys[0]
+        # A generated key is normalized to its most likely spelling. A passphrase is used as it is.
+        spellings = list_spellings(typed_key)
+        return spellings[0] if spellings else typed_key
     for repository in key_file.kit.repositories:
-        if key := repository.cluster_key if label == CLUSTER_LABEL else repository.recovery_key:
+        key = repository.cluster_key if label == CLUSTER_LABEL else repository.recovery_key
+        if key:
             return key
-    raise InvalidRequest(detail=f"the recovery kit has no {label} key")
+    raise InvalidRequest(detail=f"the recovery kit contains no {label} key")
 
 
 def _resolve_key(objects: EncryptedStore, repository_id: str, path: Path, label: str) -> str:
-    """Return the key in a file that gets a new slot: one that opens the repository already, or else a new one.
+    """Choose the key from the key file or recovery kit at `path` that `keys add` or `keys rotate` should store.
+
+    A key that already opens the repository is preferred. Otherwise the file's first key is returned as a new key.
+    If the file does not exist, it is created with a random key.
 
     Raises:
-        FileUnusable: it is a mistyped copy of an existing key, or a kit whose key was removed.
+        FileUnusable: the file contains a mistyped copy of an existing key, or is a kit whose key was removed.
     """
     key_file = _read_or_create_key_file(path)
     slots = repository_keys.read_key_slots(objects.inner)
-    kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
+    kit_repository = key_file.kit.find_repository(repository_id) if key_file.kit else None
     if kit_repository:
+        # Ignore the kit's keys for other repositories.
         key_file = KeyFile.from_kit(RecoveryKit(repositories=(kit_repository,)))
     keys = key_file.keys if key_file.kit is None else (_select_new_key(key_file, label),)
+
     if keyring := repository_keys.open_key_slots(objects.inner, repository_id, slots, keys):
         return keyring.user_key
     if mistake := repository_keys.find_typing_error(repository_id, slots, keys):
         raise FileUnusable(file=path, detail=mistake)
     if key_file.kit:
-        # The key may have been removed because it has leaked.
-        detail = f"its key does not open the repository. Write the kit again: `{format_write_command(str(path))}`"
+        # Do not add the kit's key back: it may have been removed because it leaked.
+        detail = f"its key does not open the repository. Update the kit: `{format_write_command(str(path))}`"
         raise FileUnusable(file=path, detail=detail)
     return _select_new_key(key_file, label)

@@ -1,4 +1,4 @@
-"""quiesce repository check, and quiesce repository repair."""
+"""quiesce repository check and repair: find missing or damaged objects in a repository, and replace them."""
 
 from __future__ import annotations
 
@@ -40,23 +40,28 @@ from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, format_repair_command
 
 _AFTER_REPAIR_HINT = (
-    "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
-    "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
-    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery "
-    "window, which ends with the next snapshot."
+    "If another repository has copies of these snapshots, specify it with --from. Otherwise run `quiesce backup` to "
+    "upload the current data again, then rerun this command to repair the snapshots that share that data. Delete "
+    "any snapshots that remain damaged (see `quiesce snapshots delete --help`). A lost change file leaves a gap in "
+    "the recovery window until the next snapshot."
 )
 
 
 def _parse_percentage(text: str) -> float:
     digits = text.strip().removesuffix("%")
     if not digits.replace(".", "", 1).isdecimal() or not 0 <= float(digits) <= 100:
-        raise ValueError(f"`{text}` is not a part such as 5%")
+        raise ValueError(f"`{text}` is not a percentage between 0% and 100%")
     return float(digits) / 100
 
 
 PERCENTAGE = ParsedValue("share", _parse_percentage)
 _read_data_option = click.option(
-    "--read-data", "read_fraction", type=PERCENTAGE, metavar="PERCENT", default="0%", help="Read this part of all data."
+    "--read-data",
+    "read_fraction",
+    type=PERCENTAGE,
+    metavar="PERCENT",
+    default="0%",
+    help="Also read and verify this percentage of the stored data, for example 5%.",
 )
 
 
@@ -75,10 +80,13 @@ _read_data_option = click.option(
     "snapshot_id",
     shell_complete=complete_snapshots,
     metavar="ID",
-    help="Check only this snapshot or `latest`, and read all of its records.",
+    help="Check only this snapshot (an id or `latest`), reading all of its records.",
 )
 @click.option(
-    "--locks", "locks_only", is_flag=True, help="With --snapshot: check its object locks instead of its data."
+    "--locks",
+    "locks_only",
+    is_flag=True,
+    help="Check the snapshot's object locks instead of its data. Requires --snapshot.",
 )
 @add_source_cluster_option
 @key_file_option()
@@ -92,16 +100,17 @@ def run_repository_check(
 
     $ quiesce repository check s3://backups/shop --read-data 5%
 
-    The command looks for missing objects, and shows the size of the repository. With --read-data, each run continues
-    where the last one stopped, so 20 runs with 5% read everything once. The exit code is 8 if there is damage.
+    By default, the command checks for missing objects and shows the repository size. --read-data also verifies the
+    stored data. Each run continues where the last one stopped, so 20 runs with 5% read everything once. The exit code
+    is 8 if damage is found.
 
-    The coordinator can check a single snapshot for you, so that you need no key. For that, omit ADDRESS or give the
-    name of a repository.
+    ADDRESS is the repository's directory or bucket URL. To have the coordinator check a snapshot, use --snapshot, and
+    either omit ADDRESS or specify a repository name. In that case, you do not need a key.
     """
     if snapshot_id is None and (locks_only or source.source_cluster):
-        raise click.UsageError("--locks and --source-cluster need --snapshot.")
+        raise click.UsageError("--locks and --source-cluster require --snapshot.")
     if snapshot_id is not None and read_fraction:
-        raise click.UsageError("--read-data applies to a whole repository. Omit it, or omit --snapshot.")
+        raise click.UsageError("--read-data cannot be used with --snapshot, because it applies to a whole repository.")
     if snapshot_id is None and source.repository:
         # As in `repair` and `copy`, a single word can only mean a directory here.
         source = replace(source, repository=require_repository_address(source.repository))
@@ -109,9 +118,12 @@ def run_repository_check(
         refuse_unused_key_file()
         if snapshot_id is None or locks_only:
             raise click.UsageError(
-                f"This check needs the address of the repository, because {KEYS_STAY_IN_COORDINATOR}. "
-                "The coordinator can check the data of one snapshot: `quiesce repository check --snapshot latest`"
+                f"Missing repository address. This check needs it because {KEYS_STAY_IN_COORDINATOR}. "
+                "Specify the directory or bucket URL from the coordinator's "
+                "configuration, for example `quiesce repository check s3://backups/shop`. Without an address, you can "
+                "only check the data of one snapshot: `quiesce repository check --snapshot latest`"
             )
+
     if snapshot_id is None:
         _check_whole_repository(output, source.repository, read_fraction)
     elif locks_only:
@@ -130,7 +142,7 @@ def _check_snapshot(output: Output, source: Source, snapshot_id: str) -> None:
 
 
 def _check_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
-    # Imported here, because the library takes time to load.
+    # Imported here because it is slow to load.
     from quiesce_core.repository.maintenance.lock_check import check_locks
 
     manifest = find_snapshot(repository, snapshot_id, source_cluster)
@@ -139,14 +151,16 @@ def _check_object_locks(output: Output, repository: Repository, snapshot_id: str
     resolved_id = manifest.snapshot_id
     text = f"All objects of snapshot {resolved_id} are locked until {format_time(until_ms)}."
     if until_ms <= clock_ms():
-        text = f"The locks of snapshot {resolved_id} ended at {format_time(until_ms)}."
+        text = f"The locks of snapshot {resolved_id} expired at {format_time(until_ms)}."
     output.print_result({"id": resolved_id, "locked_until": format_rfc3339(until_ms)}, text)
 
 
 def _check_whole_repository(output: Output, repository: str, read_fraction: float) -> None:
+    """Check a repository, reading `read_fraction` (0 to 1) of its data. Print its statistics, and raise on damage."""
     opened_repository = open_repository(repository)
     with output.show_progress("Check", unit="bytes") as bar:
         report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
+
     protection = opened_repository.protection
     compression = opened_repository.compression
     read_hint = "" if read_fraction else "; to verify the stored data too, add `--read-data 100%`"
@@ -165,18 +179,21 @@ def _check_whole_repository(output: Output, repository: str, read_fraction: floa
     if not report.change_files:
         del lines["Archive"]
     output.print_result(report, format_properties(lines), compression=compression, protection=protection.to_message())
+
     if opened_repository.encrypted and opened_repository.encrypted.keyring.read_only:
         output.print_message(
-            "Only the recovery kit opens this repository, so backups fail. "
-            f"`{format_repair_command(repository)}` puts `format.json` and the keys back."
+            "Backups will fail, because only the recovery kit can open this repository. "
+            f"Run `{format_repair_command(repository)}` to restore `format.json` and the keys."
         )
+    # Objects in cold storage need to be thawed, not repaired.
     is_only_archived = all(isinstance(damage.error, ObjectArchived) for damage in report.damages)
     next_step = "thaw these objects" if is_only_archived else f"`quiesce repository repair {shlex.quote(repository)}`"
     _report_and_raise_damages(output, report.damages, f"Next step: {next_step}")
 
 
 def _format_savings(bytes_after: int, bytes_before: int) -> str:
-    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}, {format_size(bytes_after)} left"
+    saved_fraction = 1 - bytes_after / bytes_before if bytes_before else 0
+    return f"saves {saved_fraction:.1%}, {format_size(bytes_after)} left"
 
 
 def _format_object_count(count: int) -> str:
@@ -184,7 +201,7 @@ def _format_object_count(count: int) -> str:
 
 
 def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_step: str) -> None:
-    """Show the damaged objects. Raises the first error if there are any."""
+    """If any objects are damaged, list them, print `next_step`, and raise the first error."""
     for damage in damages:
         needed_by = f"the archive of cluster {damage.archive}" if damage.archive else ", ".join(damage.snapshots)
         output.print_message(f"Needed by {needed_by or 'unknown snapshots'}: {damage.error.message()}")
@@ -195,18 +212,18 @@ def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_
 
 @click.command("repair")
 @click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
-@click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="A repository with copies of the snapshots.")
+@click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="Repository to fetch intact copies from.")
 @_read_data_option
 @key_file_option()
 @pass_output
 def run_repository_repair(output: Output, repository: str, source: str | None, read_fraction: float) -> None:
-    """Replace damaged and missing objects. Nothing is deleted.
+    """Replace damaged and missing objects in a repository. Nothing is deleted.
 
     $ quiesce repository repair s3://backups/shop --from /mnt/copy
 
-    The damage is that which `quiesce repository check` finds. An object is replaced by a copy from the other
-    repository, or by equal data from other snapshots of the same repository. If the key file is the recovery
-    kit, a lost `format.json` and lost keys are put back, too.
+    The command repairs the damage that `quiesce repository check` reports. It replaces each object with a copy from
+    the --from repository, or with identical data from other snapshots in the same repository. If you use the recovery
+    kit as the key file, it also restores a missing `format.json` and missing keys.
     """
     kit = read_configured_key_file().kit
     kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())

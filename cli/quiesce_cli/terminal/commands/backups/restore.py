@@ -1,4 +1,9 @@
-"""The command `quiesce restore`: restores a snapshot into a new cluster, in local directories or in waiting nodes."""
+"""quiesce restore: creates a new cluster from a snapshot or a point in time.
+
+There are two modes. With --data, this process reads the repository and writes the nodes' data directories on this
+machine. Otherwise a coordinator restores into "waiting nodes": empty nodes that were started to await a restore.
+In both modes, running the same command again resumes an interrupted restore.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +86,7 @@ _STATUS_TIMEOUT_S = 2.0
 # Enough for three change files of the largest size, at 0.5 Mbit/s.
 _SLOW_LINK_TIMEOUT_S = 900.0
 _END = RecoveryTarget(end=True)
-# These errors themselves say what the nodes hold.
+# The messages of these errors already describe the state of the nodes.
 _ERRORS_WITH_STATE = (
     reasons.restore_incomplete,
     reasons.restore_differs,
@@ -90,14 +95,14 @@ _ERRORS_WITH_STATE = (
     reasons.node_not_prepared,
 )
 _LOGIN_CHECK_HINT = (
-    "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
-    "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
+    "Nothing was restored. With TLS, the coordinator cannot verify user tokens while its cluster is down. Run this "
+    "command on a node or coordinator host, with QUIESCE_CERTIFICATES set to that daemon's certificate directory."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class _LocalCluster:
-    """`--data`, and the options that apply only with it."""
+    """The options for restoring into local directories with `--data`."""
 
     data: Path
     node_count: int
@@ -113,14 +118,14 @@ class _LocalCluster:
     "--repository",
     type=NAMED_REPOSITORY,
     metavar="NAME|ADDRESS",
-    help="Repository of the snapshot: its name, or with --data its address.",
+    help="Name of the repository to restore from. With --data, specify its address instead.",
 )
 @click.option(
     "--data",
     type=DIRECTORY,
     is_eager=True,
     callback=skip_address_resolution,
-    help="New directory for the cluster. `quiesce up --data` starts it.",
+    help="Restore into this new local directory. Start the restored cluster with `quiesce up --data`.",
 )
 @key_file_option()
 @add_bucket_time_option
@@ -130,14 +135,14 @@ class _LocalCluster:
     cls=AdvancedOption,
     type=click.IntRange(1, 7),
     default=3,
-    help="With --data: number of nodes.",
+    help="Number of nodes in the restored cluster. Only used with --data.",
 )
 @click.option(
     "--host",
     cls=AdvancedOption,
     default="127.0.0.1",
     show_default=True,
-    help="With --data: address on which the nodes will listen.",
+    help="Address that the restored nodes will listen on. Only used with --data.",
 )
 @click.option(
     "--first-port",
@@ -146,7 +151,8 @@ class _LocalCluster:
     metavar="PORT",
     default=7100,
     show_default=True,
-    help="With --data: port of the coordinator. The nodes use the next ports, and 10,000 more for each other.",
+    help="Port for the coordinator. Nodes listen on PORT+1, PORT+2 and so on, and use their own port plus 10000 for "
+    "peer traffic. Only used with --data.",
 )
 @click.option(
     "--workers",
@@ -154,7 +160,7 @@ class _LocalCluster:
     type=click.IntRange(0, 64),
     metavar="COUNT",
     default=0,
-    help="With --data: processes that load the snapshot (default: one for each processor, at most 4).",
+    help="Number of processes that load the snapshot (default: one per CPU, up to 4). Only used with --data.",
 )
 @click.option(
     "--member",
@@ -162,20 +168,31 @@ class _LocalCluster:
     multiple=True,
     cls=AdvancedOption,
     metavar="ID=HOST:PORT",
-    help="Node that waits for the restore (default: `members` in their configuration). Repeatable.",
+    help="Node to restore into (default: all nodes in the `members` setting). Can be repeated.",
 )
-@names_option("--without-database", "excluded_databases", help="Leave out this database. Repeatable.")
+@names_option("--without-database", "excluded_databases", help="Do not restore this database. Can be repeated.")
 @click.option(
     "--without-index",
     "excluded_indexes",
     multiple=True,
     metavar="DB/INDEX",
-    help="Leave out this index of a database. Repeatable.",
+    help="Do not restore this index, for example shop/Person.name. Can be repeated.",
 )
-@click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
-@click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
-@click.option("--standby", cls=AdvancedOption, is_flag=True, help="Then follow the archive, and refuse writes.")
-@click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
+@click.option("--without-users", is_flag=True, help="Do not restore users, passwords or tokens.")
+@click.option(
+    "--staging",
+    is_flag=True,
+    help="Create a staging copy that does not share users or a certificate authority with the original cluster.",
+)
+@click.option(
+    "--standby",
+    cls=AdvancedOption,
+    is_flag=True,
+    help="Create a read-only standby that keeps applying the primary's archived changes.",
+)
+@click.option(
+    "--dry-run", is_flag=True, help="Run the checks and show what would be restored, without writing anything."
+)
 @click.option(
     "--wait",
     "wait_ms",
@@ -183,7 +200,7 @@ class _LocalCluster:
     type=DURATION,
     default="1m",
     show_default=True,
-    help="Maximum wait for daemons that are still starting.",
+    help="How long to wait for nodes and coordinators that are still starting.",
 )
 @cluster_option
 @coordinator_option
@@ -208,45 +225,51 @@ def restore_snapshot(
     wait_ms: int,
     **local_options: Any,
 ) -> None:
-    """Restore SNAPSHOT, the `latest` one of all databases, or a time, into a new cluster.
+    """Create a new cluster from a snapshot or a point in time.
 
     $ quiesce restore --at end
 
-    The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
-    directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
-    `quiesce snapshots save`.
-    If the hosts are lost, begin with `quiesce init --from-kit`. To continue an interrupted restore, repeat it.
+    SNAPSHOT is a snapshot id, or `latest` for the newest snapshot that includes all databases. To restore to a point
+    in time, use --at or --before.
+
+    By default, the data is restored into empty nodes that are running and waiting for a restore. If the original hosts
+    are lost, prepare new ones with `quiesce init --from-kit` first.
+
+    To restore into a directory on this machine, specify --data and --repository, then start the cluster with
+    `quiesce up`. If you use --data without --repository, SNAPSHOT must be a file written by `quiesce snapshots save`.
+
+    To resume an interrupted restore, run the same command again.
     """
-    source = source.select(snapshot, *(targets or ([_END] if standby else [])))
+    if standby and not targets:
+        targets = [_END]
+    source = source.select(snapshot, *targets)
+
     if data and standby:
-        raise click.UsageError("A standby needs waiting nodes. Prepare them with `quiesce init --from-kit --standby`.")
+        raise click.UsageError(
+            "--standby cannot be used with --data. Prepare standby nodes with `quiesce init --from-kit --standby`."
+        )
     if data and members:
-        raise click.UsageError("--data and --member exclude each other.")
+        raise click.UsageError("--data and --member cannot be used together.")
     file = None if source.repository else source.file
     if file and (bucket_time is not None or source.source_cluster):
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
     if data and not (source.repository or file):
-        raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
+        raise click.UsageError("--data requires either --repository ADDRESS or a snapshot file to restore from.")
     if data is None or file:
         refuse_unused_key_file("--data and --repository")
     if data is None and bucket_time is not None:
         raise click.UsageError(
-            "--bucket-time needs --data. Otherwise put the time into the coordinator's configuration."
+            "--bucket-time requires --data. To restore into running nodes, add the `bucket-time` parameter to the "
+            "repository address in the coordinator's configuration."
         )
     if any("/" not in index for index in excluded_indexes):
-        raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
+        raise click.UsageError("--without-index must have the form DATABASE/INDEX, such as shop/Person.name.")
+
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
     options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=source.target, standby=standby)
     local = _LocalCluster(data, **local_options) if data else None
     if file:
-        # Open it first: a zip of OrientDB must get its own error, and no hint about options.
-        point = open_user_file(file, source.passphrase_file, check_packs=local is not None)
-        if local is None:
-            raise click.UsageError(
-                "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
-                "an empty cluster, and recover each database into it: see `quiesce recover --help`."
-            )
-        _restore_into_directories(output, point.repository, point.manifest, None, local, options)
+        _restore_from_file(output, file, source.passphrase_file, local, options)
     elif local:
         address = require_repository_address(source.repository)
         source = replace(source, repository=build_past_address(address, bucket_time) if bucket_time else address)
@@ -255,6 +278,19 @@ def restore_snapshot(
         wait = DaemonStartWait(output, wait_ms)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         _restore_into_waiting_nodes(output, source, nodes, options, wait)
+
+
+def _restore_from_file(
+    output: Output, file: Path, passphrase_file: Path | None, local: _LocalCluster | None, options: RestoreOptions
+) -> None:
+    # Open the file first, so that an OrientDB zip gets a specific error instead of a hint about options.
+    point = open_user_file(file, passphrase_file, check_packs=local is not None)
+    if local is None:
+        raise click.UsageError(
+            "A snapshot file cannot be restored into running nodes. Add --data to create the cluster on this machine, "
+            "or start an empty cluster and recover each database into it (see `quiesce recover --help`)."
+        )
+    _restore_into_directories(output, point.repository, point.manifest, point=None, local=local, options=options)
 
 
 def _restore_from_address(output: Output, source: Source, local: _LocalCluster, options: RestoreOptions) -> None:
@@ -272,7 +308,11 @@ def _restore_from_address(output: Output, source: Source, local: _LocalCluster, 
 def _check_later_changes(
     output: Output, source: Source, manifest: Manifest, resolve_end: Callable[[], ResolvedTarget]
 ) -> None:
-    """Refuse `latest` if it would leave out archived changes. An id asks for the snapshot alone, and gets a warning."""
+    """Guard against silently losing the changes that were archived after the snapshot.
+
+    If such changes exist, `latest` is rejected. An explicit snapshot id only gets a warning, because the user asked
+    for exactly that snapshot. `resolve_end` returns the last recovery point in the archive.
+    """
     try:
         if manifest.complete and source.target is None:
             check_no_later_changes(manifest, resolve_end())
@@ -280,20 +320,22 @@ def _check_later_changes(
         later_changes = reasons.later_changes_exist, reasons.outside_recovery_window, reasons.several_clusters
         if source.snapshot == LATEST or not is_error(error, *later_changes, DamagedObject):
             raise
-        output.print_message("Warning: this leaves out the archived changes after the snapshot. See `--at end`.")
+        output.print_message(
+            "Warning: this leaves out the changes archived after the snapshot. To include them, use `--at end`."
+        )
 
 
 @contextmanager
 def _suggest_earlier_snapshot(output: Output, point: ResolvedTarget | None) -> Iterator[None]:
-    """If the block meets damage in the snapshot of a point, name another way to the same position."""
+    """If the block fails on a damaged snapshot, suggest reaching the same position from an earlier snapshot."""
     try:
         yield
     except DamagedObject as damage:
         if point and point.fallback_snapshot_id and not is_error(damage, reasons.archive_damaged):
             command = f"quiesce restore {point.fallback_snapshot_id} --at {ChangePosition.from_message(point.position)}"
             output.print_message(
-                f"An earlier snapshot gives the same state, unless it needs this object too: `{command}`, with the "
-                "same other options."
+                "An earlier snapshot can restore the same data, unless it also depends on the damaged object. "
+                f"Try `{command}`, keeping your other options."
             )
         raise
 
@@ -306,13 +348,14 @@ def _parse_member_options(members: tuple[str, ...]) -> dict[int, str]:
 
 
 def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str]:
-    """Return the members of the new cluster, as the first node at these addresses has them in its configuration.
+    """Fetch the members of the new cluster, as a mapping from node id to address.
 
-    If a node has finished an earlier restore, they are the members of its cluster.
+    If a node already finished an earlier restore, its membership is used. Otherwise the members come from the
+    configuration of the first node in `cluster`, a comma-separated list of addresses.
 
     Raises:
-        NotAwaitingRestore: the node has data that no restore has loaded.
-        Unavailable: it does not answer. A restore needs all nodes.
+        NotAwaitingRestore: the node contains data that did not come from a restore.
+        Unavailable: the node is unreachable. A restore requires all nodes.
     """
     addresses = split_addresses(cluster)
     address = addresses[0]
@@ -322,7 +365,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     if status.serving != SERVING_STATE_AWAITING_RESTORE and not status.HasField("restored_by"):
         raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
     if not status.members:
-        raise click.UsageError(f"The node at {address} has no `members` setting. Give --member for each node.")
+        raise click.UsageError(f"The node at {address} has no `members` setting. Specify each node with --member.")
     return parse_members(
         "members", {member.node_id: f"{member.address}@{member.internal_port}" for member in status.members}
     )
@@ -334,14 +377,14 @@ def _connect_to_members(members: dict[int, str], coordinator: str) -> Client:
 
 
 def _wait_for_members(client: Client, addresses: list[str], wait: DaemonStartWait) -> None:
-    """Wait until all members listen. The coordinator reports errors, because only it must be able to reach them."""
+    """Wait for all members to start. Errors are ignored, because only the coordinator has to reach the nodes."""
     with suppress(QuiesceError):
         for address in addresses:
             wait.call(partial(client.admin.status, address))
 
 
 def _fetch_statuses(client: Client, addresses: Iterable[str]) -> list[NodeStatus]:
-    """Return the statuses of the nodes that answer."""
+    """Return the statuses of the reachable nodes."""
     statuses = []
     for address in addresses:
         with suppress(QuiesceError):
@@ -361,9 +404,9 @@ def _find_earlier_restore(output: Output, statuses: list[NodeStatus]) -> Restore
 
 
 def _select_earlier_point(source: Source, earlier: RestoreNodeRequest) -> Source:
-    """Return the source in which `latest`, `end` and a relative time mean what they meant for the earlier restore.
+    """Pin `latest`, `end` or a relative time to the recovery point that the interrupted restore used.
 
-    An id or a fixed time stays as it is. If it means another state, the coordinator refuses it.
+    An explicit id or absolute time is kept. If it selects a different point, the coordinator rejects it.
     """
     if source.snapshot not in (LATEST, earlier.snapshot_id):
         return source
@@ -376,7 +419,7 @@ def _select_earlier_point(source: Source, earlier: RestoreNodeRequest) -> Source
 
 @contextmanager
 def _explain_cluster_state_after_failure(output: Output, client: Client, addresses: list[str]) -> Iterator[None]:
-    """If the block fails, say whether a cluster serves. Nodes may have finished although the command has failed."""
+    """If the block fails, report whether the new cluster is running, because nodes may have finished regardless."""
     try:
         yield
     except (QuiesceError, KeyboardInterrupt) as error:
@@ -386,21 +429,26 @@ def _explain_cluster_state_after_failure(output: Output, client: Client, address
 
 
 def _describe_cluster_state(statuses: list[NodeStatus], member_count: int) -> str:
+    """Describe the new cluster after a failed restore. `statuses` includes only the reachable nodes."""
     finished_ids = [status.node_id for status in statuses if status.cluster_id]
     waiting_count = len(statuses) - len(finished_ids)
     if len(finished_ids) == member_count:
-        return "All nodes have finished, so the new cluster serves. Check it with `quiesce status`."
-    if 2 * len(finished_ids) <= member_count < 2 * (member_count - waiting_count):
-        state = "Some nodes do not answer, so the new cluster may serve. Check it with `quiesce status`"
+        return "All nodes have finished, and the new cluster is running. Check it with `quiesce status`."
+
+    has_confirmed_quorum = 2 * len(finished_ids) > member_count
+    # Unreachable nodes may have finished too.
+    may_have_quorum = 2 * (member_count - waiting_count) > member_count
+    if may_have_quorum and not has_confirmed_quorum:
+        state = "Some nodes are unreachable, but the new cluster may be running. Check it with `quiesce status`"
     elif finished_ids:
         state = describe_partial_cluster(finished_ids, member_count)
     else:
-        state = "The restore has not finished, and no new cluster serves"
-    return f"{state}. The nodes keep their downloads: do not empty them, and run the same command again to continue."
+        state = "The restore did not finish, and the new cluster is not running"
+    return f"{state}. The nodes keep their downloads, so do not wipe them. Run the same command again to continue."
 
 
 def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
-    """Name the other repositories of the coordinator. None is chosen automatically, because a copy may be older."""
+    """Suggest the coordinator's other repositories. There is no automatic fallback, because a copy may be older."""
     with suppress(QuiesceError):
         for name in connect_coordinator(coordinator, TIMEOUT_S).snapshot_records.list_repositories():
             if name != (repository or DEFAULT_REPOSITORY):
@@ -415,6 +463,10 @@ def _restore_into_directories(
     local: _LocalCluster,
     options: RestoreOptions,
 ) -> None:
+    """Restore a cluster into `local.data` on this machine, and print a summary. A dry run only performs the checks.
+
+    If `point` is set, the archived changes up to that point are applied on top of the snapshot in `manifest`.
+    """
     from quiesce_core.repository.snapshots.restore_check import check_restorable
     from quiesce_node.data_directory import require_identity
     from quiesce_node.offline.cluster_layout import build_layout
@@ -429,11 +481,12 @@ def _restore_into_directories(
     layout = build_layout(
         data, host=local.host, first_port=local.first_port, nodes=node_count, repository="", name=manifest.cluster_name
     )
-    # Staging needs nothing else: `quiesce up` creates a certificate authority for each directory.
+    # For staging it is enough to exclude the users: `quiesce up` creates a new certificate authority anyway.
     exclusions = RestoreExclusions(users=options.staging, staging=options.staging)
     exclusions.MergeFrom(options.exclusions)
     plan = RestorePlan(with_users=manifest.user_table is not None and not exclusions.users, staging=options.staging)
-    until = point and ChangePosition.from_message(point.position)
+    until = ChangePosition.from_message(point.position) if point else None
+
     result_json: dict[str, Any] = {
         "cluster_name": layout.cluster_name,
         "data": str(data),
@@ -444,9 +497,8 @@ def _restore_into_directories(
     new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
     if options.dry_run:
         check_restore_directory(data)
-        summary = RestoreSummary(
-            manifest, check_restorable(repository, manifest, exclusions, until), point, options, plan
-        )
+        restored_manifest = check_restorable(repository, manifest, exclusions, until)
+        summary = RestoreSummary(manifest, restored_manifest, point, options, plan)
         lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
     else:
         with _explain_local_failure(output, data), ExitStack() as stack:
@@ -469,8 +521,9 @@ def _restore_into_directories(
             f"{new_cluster} created in {data}.",
             f"Start it: quiesce up --data {shlex.quote(str(data))}",
         ]
+
     lines += [
-        f"It gets a new certificate authority, and backs up to {layout.repository}.",
+        f"The new cluster gets a new certificate authority, and backs up to {layout.repository}.",
         *summary.format_lines(),
         f"Protection of the repository: {format_protection(protection.encrypted, protection.lock_days)}.",
     ]
@@ -479,7 +532,7 @@ def _restore_into_directories(
 
 @contextmanager
 def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
-    """If the block fails and leaves downloads in the directory, say how to continue."""
+    """If the block fails and leaves downloaded data in the directory, explain how to resume."""
     from quiesce_node.offline.cluster_layout import RESTORE_MARKER
 
     try:
@@ -488,14 +541,17 @@ def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
         is_refused = is_error(error, reasons.directory_in_use, reasons.directory_not_empty)
         if not is_refused and os.path.lexists(directory / RESTORE_MARKER):
             output.print_message(
-                f"No cluster was created. The downloads stay in {directory}: run the same command again to continue, "
-                "or delete that directory."
+                f"No cluster was created. The downloaded data is kept in {directory}. Run the same command again to "
+                "continue, or delete that directory."
             )
         raise
 
 
 def _get_snapshot(output: Output, source: Source, snapshot_id: str, **options: Any) -> SnapshotDetails:
-    """Call `Snapshots.get`. The coordinator may have to read every manifest and a change file, over a slow link."""
+    """Fetch snapshot details from the coordinator. After a timeout, tell the user and retry with a much longer one.
+
+    The call can be slow, because the coordinator may have to read every manifest and a change file over a slow link.
+    """
 
     def get_within(timeout_s: float) -> SnapshotDetails:
         snapshots = connect_coordinator(source.coordinator, timeout_s).snapshots
@@ -508,34 +564,19 @@ def _get_snapshot(output: Output, source: Source, snapshot_id: str, **options: A
         if error.never_sent or time.monotonic() < deadline_s:
             raise
         output.print_message(
-            f"The coordinator has not found the recovery point within {format_duration(LONG_TIMEOUT_S)}. Its link to "
-            f"the repository may be slow, so this command waits for up to {format_duration(_SLOW_LINK_TIMEOUT_S)} more."
+            f"The coordinator did not find the recovery point within {format_duration(LONG_TIMEOUT_S)}. Its link to "
+            f"the repository may be slow. Waiting up to {format_duration(_SLOW_LINK_TIMEOUT_S)} more."
         )
         return get_within(_SLOW_LINK_TIMEOUT_S)
 
 
-def _restore_into_waiting_nodes(
-    output: Output, source: Source, members: dict[int, str], options: RestoreOptions, wait: DaemonStartWait
-) -> None:
-    snapshots = connect_coordinator(source.coordinator, _SLOW_LINK_TIMEOUT_S).snapshots
-    get_snapshot = partial(_get_snapshot, output, source)
-    node_client = partial(_connect_to_members, members, source.coordinator)
-    addresses = list(map(to_client_address, members.values()))
-    with node_client() as client:
-        statuses = _fetch_statuses(client, addresses)
-        earlier_request = _find_earlier_restore(output, statuses)
-        was_attempted = any(status.HasField("restored_by") or status.prepared_cluster_ids for status in statuses)
-        if earlier_request is None and was_attempted:
-            # Perhaps only a node that is still starting can show that an earlier restore is unfinished.
-            _wait_for_members(client, addresses, wait)
-            statuses = _fetch_statuses(client, addresses)
-            earlier_request = _find_earlier_restore(output, statuses)
-    if earlier_request is not None:
-        source = _select_earlier_point(source, earlier_request)
-        options = replace(options, target=source.target)
+def _fetch_recovery_point(output: Output, source: Source, wait: DaemonStartWait) -> SnapshotDetails:
+    """Ask the coordinator which snapshot and position `source` selects. On failure, print a hint if one applies."""
     try:
-        details = wait.call(
-            lambda: get_snapshot(source.snapshot, source_cluster=source.source_cluster, at=source.target)
+        return wait.call(
+            lambda: _get_snapshot(
+                output, source, source.snapshot, source_cluster=source.source_cluster, at=source.target
+            )
         )
     except QuiesceError as error:
         if is_error(error, reasons.cluster_awaits_restore, DeadlineExceeded, Unavailable):
@@ -543,15 +584,48 @@ def _restore_into_waiting_nodes(
         elif is_error(error, UnknownSnapshot, RepositoryUnusable):
             _suggest_other_repositories(output, source.coordinator, source.repository)
         raise
+
+
+def _restore_into_waiting_nodes(
+    output: Output, source: Source, members: dict[int, str], options: RestoreOptions, wait: DaemonStartWait
+) -> None:
+    """Have the coordinator restore `source` into the empty nodes `members`, and print a summary.
+
+    If only some nodes finished an earlier restore, that restore is resumed at its original recovery point, so that
+    all nodes end up with the same data. A dry run only requests the plan.
+    """
+    snapshots = connect_coordinator(source.coordinator, _SLOW_LINK_TIMEOUT_S).snapshots
+    connect_nodes = partial(_connect_to_members, members, source.coordinator)
+    addresses = list(map(to_client_address, members.values()))
+
+    with connect_nodes() as client:
+        statuses = _fetch_statuses(client, addresses)
+        earlier_request = _find_earlier_restore(output, statuses)
+        was_attempted = any(status.HasField("restored_by") or status.prepared_cluster_ids for status in statuses)
+        if earlier_request is None and was_attempted:
+            # The only evidence of an unfinished restore may be on a node that is still starting.
+            _wait_for_members(client, addresses, wait)
+            statuses = _fetch_statuses(client, addresses)
+            earlier_request = _find_earlier_restore(output, statuses)
+    if earlier_request is not None:
+        source = _select_earlier_point(source, earlier_request)
+        options = replace(options, target=source.target)
+
+    details = _fetch_recovery_point(output, source, wait)
     manifest = decode_manifest(details.manifest)
     point = details.point if details.HasField("point") else None
     if earlier_request is None:
-        with node_client() as client:
+        with connect_nodes() as client:
             _wait_for_members(client, addresses, wait)
-        get_end = partial(get_snapshot, manifest.snapshot_id, source_cluster=source.source_cluster, at=_END)
+        # Guard against silently losing changes that were archived after the snapshot.
+        get_end = partial(
+            _get_snapshot, output, source, manifest.snapshot_id, source_cluster=source.source_cluster, at=_END
+        )
         _check_later_changes(output, source, manifest, lambda: get_end().point)
     print_point(output, point)
-    until = point and ChangePosition.from_message(point.position)
+
+    # Archived changes need to be replayed only if the recovery point is later than the snapshot.
+    until = ChangePosition.from_message(point.position) if point else None
     has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
     arguments: dict[str, Any] = {
         "until": until if has_changes else None,
@@ -566,7 +640,7 @@ def _restore_into_waiting_nodes(
         plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments).proto
     else:
         with (
-            node_client() as client,
+            connect_nodes() as client,
             _explain_cluster_state_after_failure(output, client, addresses),
             _suggest_earlier_snapshot(output, point),
             _show_slowest_node(output) as show_progress,
@@ -574,13 +648,15 @@ def _restore_into_waiting_nodes(
             plan = snapshots.restore(
                 manifest.snapshot_id, members, on_progress=lambda report: show_progress(report.proto), **arguments
             ).proto
+
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     is_promoted = any(status.replication.role == CLUSTER_ROLE_PRIMARY for status in statuses)
     summary = RestoreSummary(manifest, restored, point, options, plan, is_promoted=options.standby and is_promoted)
     lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
     if plan.staging and not manifest.authority_fingerprints:
         lines.append(
-            "The snapshot names no certificate authority. Check that staging does not trust the old cluster's."
+            "The snapshot does not record its certificate authority. "
+            "Make sure that the staging cluster does not trust the original cluster's authority."
         )
     lines.append(f"Protection of the repository: {format_snapshot_protection(details.summary)}.")
     output.print_result(summary.to_json(), "\n".join(lines), members=members, protection=details.summary.protection)
@@ -588,7 +664,7 @@ def _restore_into_waiting_nodes(
 
 @contextmanager
 def _show_slowest_node(output: Output) -> Iterator[Callable[[RestoreProgress], None]]:
-    """Yield a function that takes the reports of all nodes. It shows the progress of the slowest, and all problems."""
+    """Yield a progress callback for all nodes. It shows the slowest node's progress, and every failure or wait."""
     latest_by_node: dict[int, RestoreProgress] = {}
     waits = RepositoryWaitPrinter(output)
 
@@ -596,7 +672,7 @@ def _show_slowest_node(output: Output) -> Iterator[Callable[[RestoreProgress], N
         node_id = progress.node_id
         if progress.failure:
             latest_by_node.pop(node_id, None)
-            output.print_message(f"Node {node_id} has failed: {progress.failure}", node_id=node_id)
+            output.print_message(f"Node {node_id} failed: {progress.failure}", node_id=node_id)
             return
         waits.show(progress.repository_wait, f"Node {node_id} is waiting")
         latest_by_node[node_id] = progress

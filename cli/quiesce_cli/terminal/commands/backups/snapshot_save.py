@@ -1,4 +1,4 @@
-"""quiesce snapshots save: writes databases of a snapshot to one file."""
+"""quiesce snapshots save: writes some or all databases of a snapshot to a single file."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     "--database",
     "databases",
     shell_complete=complete_databases,
-    help="Database to save (default: all that you may read). Repeatable.",
+    help="Database to save (default: all databases that you can read). Can be repeated.",
 )
 @add_passphrase_option
-@click.option("--plain", is_flag=True, help="Do not encrypt the file, although the repository is encrypted.")
+@click.option("--plain", is_flag=True, help="Do not encrypt the file, even if the repository is encrypted.")
 @click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
 @add_source_cluster_option
 @add_source_options
@@ -47,23 +47,27 @@ if TYPE_CHECKING:
 def save_snapshot_command(
     output: Output, snapshot: str, file: Path, databases: tuple[str, ...], plain: bool, overwrite: bool, source: Source
 ) -> None:
-    """Write a snapshot to one file, without users and policies.
+    """Save a snapshot to a single file. Users and policies are not included.
 
     $ quiesce snapshots save latest shop.snapshot --database shop
 
-    `restore`, `recover`, `console --snapshot` and `snapshots diff` take FILE in place of a snapshot. If the repository
-    is encrypted, the file needs a passphrase of its own (--passphrase-file, or the terminal), or --plain.
+    You can pass FILE instead of a snapshot id to `restore`, `recover`, `console --snapshot` and `snapshots diff`.
+
+    If the repository is encrypted, the file is encrypted with a separate passphrase, which you enter at the prompt or
+    supply with --passphrase-file. To write an unencrypted file instead, use --plain.
     """
     if str(file) == "-":
-        raise click.UsageError("FILE cannot be standard output, because it is read back and checked.")
+        raise click.UsageError(
+            "Cannot save to standard output, because the file is read back to verify it. Specify a path."
+        )
     save_snapshot(output, source.select(snapshot), file, databases, plain=plain, overwrite=overwrite)
 
 
 def save_snapshot(
     output: Output, source: Source, path: Path, names: Sequence[str], *, plain: bool, overwrite: bool
 ) -> None:
-    """Save the databases `names` of a snapshot, or all that the user may read, and print the result."""
-    # Imported here, because the library for the encryption takes time to load.
+    """Save a snapshot to `path` and print the result. `names` selects databases; empty means all readable ones."""
+    # Imported here because the encryption library is slow to load.
     from quiesce_core.repository.snapshots.snapshot_file import save_snapshot_file
 
     open_databases = _open_in_repository if source.is_direct else _open_through_coordinator
@@ -71,6 +75,7 @@ def save_snapshot(
         passphrase = choose_passphrase(source.passphrase_file, plain=plain, source_encrypted=source_encrypted)
         with output.show_progress("Save", unit="pages") as bar:
             manifest = save_snapshot_file(path, databases, passphrase, overwrite=overwrite, progress=bar.update)
+
     saved_names = [database.name for database in manifest.databases]
     file_bytes = path.stat().st_size
     json_form = {
@@ -81,13 +86,13 @@ def save_snapshot(
         "bytes": file_bytes,
         "encrypted": bool(passphrase),
     }
+    encryption = "encrypted with its passphrase" if passphrase else "not encrypted"
     output.print_result(
         json_form,
         f"Snapshot {manifest.snapshot_id} of {format_time(manifest.log_position.time_ms)} saved to "
         f"{escape_to_single_line(shlex.quote(str(path)))}, read back and checked.\n"
         f"Databases: {escape_to_single_line(', '.join(saved_names))}. "
-        f"{format_amount(manifest.totals.records, 'records')}, {format_size(file_bytes)}, "
-        f"{'encrypted with its passphrase' if passphrase else 'not encrypted'}.",
+        f"{format_amount(manifest.totals.records, 'records')}, {format_size(file_bytes)}, {encryption}.",
     )
 
 
@@ -98,7 +103,7 @@ def _open_in_repository(source: Source, names: Sequence[str]) -> Iterator[tuple[
 
     with DirectRoute(source).open_pinned() as (point, _):
         if not point.manifest.databases:
-            raise InvalidRequest(detail=f"snapshot {point.manifest.snapshot_id} has no database to save")
+            raise InvalidRequest(detail=f"snapshot {point.manifest.snapshot_id} contains no databases to save")
         names = names or [database.name for database in point.manifest.databases]
         yield select_databases_to_save(point, names), point.repository.protection.encrypted
 
@@ -110,7 +115,7 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
 
     records = connect_coordinator(source.coordinator).snapshot_records
     first_name = names[0] if names else _find_readable_database(source)
-    # This decides what `latest` means. A backup may end while the other databases are opened.
+    # Resolve `latest` only once, because another backup may finish while the remaining databases are opened.
     first = records.open(
         source.snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster
     )
@@ -123,20 +128,34 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
 
 
 def _find_readable_database(source: Source) -> str:
-    """Return one database of a snapshot that the user may read. Only with it can the user open the snapshot."""
+    """Return the name of a database in the snapshot that the user can read. Opening a snapshot requires one."""
     snapshot = source.snapshot
     records = connect_coordinator(source.coordinator).snapshot_records
-    for readable in () if source.source_cluster else to_protos(records.list(source.repository)):
-        if snapshot == readable.id or (snapshot == LATEST and readable.complete):
-            return readable.databases[0]
+    if not source.source_cluster:
+        for readable in to_protos(records.list(source.repository)):
+            if snapshot == readable.id or (snapshot == LATEST and readable.complete):
+                return readable.databases[0]
     raise InvalidRequest(
-        detail=f"this cluster has no snapshot {snapshot} with a database that you may read. "
-        "For a snapshot of another cluster, name its databases with --database"
+        detail=f"snapshot {snapshot} was not found for this cluster, or contains no database that you can read. "
+        "To save another cluster's snapshot, specify its databases with --database"
     )
 
 
 def _read_frames(database: ServedDatabase) -> Iterator[tuple[SegmentRow, bytes]]:
+    """Yield the metadata and frame of each segment. The pack location is 0, because the frame is not in a pack yet."""
     for segment in database.read_segments():
-        place = 0, segment.cluster, segment.page, segment.segment
-        content = segment.digest, segment.records, segment.raw_length
-        yield SegmentRow(*place, *content, 0, 0, 0, segment.stamp, segment.checksum), segment.frame
+        row = SegmentRow(
+            database=0,
+            cluster=segment.cluster,
+            page=segment.page,
+            segment=segment.segment,
+            digest=segment.digest,
+            records=segment.records,
+            raw_length=segment.raw_length,
+            pack=0,
+            offset=0,
+            stored_length=0,
+            stamp=segment.stamp,
+            checksum=segment.checksum,
+        )
+        yield row, segment.frame

@@ -1,4 +1,4 @@
-"""quiesce snapshots: works through the coordinator, or directly on a repository."""
+"""quiesce snapshots: lists, pins and deletes snapshots, through the coordinator or directly in a repository."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.omissions import describe_omissions
 
-# The number of databases that a table names for each snapshot.
+# The maximum number of database names in a row of the snapshot table.
 _MAX_LISTED_DATABASES = 3
 
 
@@ -62,7 +62,7 @@ _MAX_LISTED_DATABASES = 3
 @add_source_options
 @click.pass_context
 def snapshots_group(ctx: click.Context, source: Source) -> None:
-    """List, show, save, pin and delete snapshots. Without a subcommand: list.
+    """List, show, save, pin and delete snapshots. Lists the snapshots by default.
 
     $ quiesce snapshots
     """
@@ -77,17 +77,21 @@ snapshots_group.add_command(run_diff)
 
 
 @snapshots_group.command(name="list")
-@click.option("--readable", is_flag=True, help="Only those whose records you may read. Needs no role for backups.")
+@click.option(
+    "--readable",
+    is_flag=True,
+    help="List only snapshots of databases that you can read. Does not require permission to view backups.",
+)
 @add_bucket_time_option
 @add_source_options
 @pass_output
 def list_snapshots(output: Output, readable: bool, bucket_time: str | None, source: Source) -> None:
-    """List the snapshots, the oldest first.
+    """List snapshots, oldest first.
 
     $ quiesce snapshots list --repository /backups
 
-    A snapshot has all writes up to the time TAKEN, and none after it. VERIFIED is the time of its last
-    restore drill, if it has passed. `quiesce drill` starts one.
+    A snapshot contains exactly the writes made up to the time in the TAKEN column. VERIFIED shows when the snapshot
+    passed its last restore drill. To run a drill, use `quiesce drill`.
     """
     damages: list[DamagedObject] = []
     if bucket_time is not None:
@@ -99,10 +103,14 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
     if readable and not source.is_direct:
         _list_readable_snapshots(output, source)
         return
+
     summaries = open_route(source).list_snapshots(damages.append)
     output.print_rows(summaries, _build_snapshot_columns(output, summaries), {"snapshots": summaries})
-    if not output.json and summaries and (protection := format_snapshot_protection(summaries[-1])):
-        output.print_message(f"Protection: {protection}")
+    if not output.json and summaries:
+        protection = format_snapshot_protection(summaries[-1])
+        if protection:
+            output.print_message(f"Protection: {protection}")
+
     location = source.repository or f"of coordinator {source.coordinator}"
     damages += [
         DamagedObject(object=storage.format_manifest_name(summary.id), repository=location, detail=summary.damage)
@@ -117,13 +125,14 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
 
 
 def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) -> list[Column[SnapshotSummary]]:
+    """Return the columns of the snapshot table. Columns marked `wide` appear only with `--output wide`."""
     # The cluster matters only if several clusters use the repository.
     has_several_clusters = len({summary.cluster_id for summary in summaries if not summary.damage}) > 1
     return [
         Column("id"),
-        # The time of its log position: the snapshot has no later write, however long the upload took.
+        # Show the time of the log position, because the snapshot contains no later writes however long the upload took.
         Column("taken", lambda summary: "damaged" if summary.damage else format_time(summary.log_position.time_ms)),
-        # `--source-cluster` accepts the beginning of an id.
+        # `--source-cluster` accepts an id prefix.
         Column("cluster", lambda summary: summary.cluster_id[:8], wide=not has_several_clusters),
         Column(
             "records",
@@ -141,9 +150,8 @@ def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) ->
 
 
 def _list_readable_snapshots(output: Output, source: Source) -> None:
-    snapshots = to_protos(
-        connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records.list(source.repository)
-    )[::-1]
+    records = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records
+    snapshots = to_protos(records.list(source.repository))[::-1]
     output.print_rows(
         snapshots,
         [Column("id"), Column("taken", "log_position.time_ms", format_time), Column("databases", format=", ".join)],
@@ -155,9 +163,8 @@ def _format_snapshot_databases(summary: SnapshotSummary) -> str:
     if summary.complete:
         return "all"
     unlisted_count = len(summary.databases) - _MAX_LISTED_DATABASES
-    return ", ".join(summary.databases[:_MAX_LISTED_DATABASES]) + (
-        f" and {unlisted_count} more" if unlisted_count > 0 else ""
-    )
+    names = ", ".join(summary.databases[:_MAX_LISTED_DATABASES])
+    return f"{names} and {unlisted_count} more" if unlisted_count > 0 else names
 
 
 @snapshots_group.command("show")
@@ -166,9 +173,11 @@ def _format_snapshot_databases(summary: SnapshotSummary) -> str:
 @add_source_options
 @pass_output
 def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
-    """Show a snapshot, and why it is kept. `latest` is the newest snapshot of all databases.
+    """Show the details and retention status of a snapshot.
 
     $ quiesce snapshots show latest
+
+    Use `latest` to select the newest snapshot that includes all databases.
     """
     details = open_route(source).get(snapshot_id)
     summary = details.summary
@@ -188,19 +197,20 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
         pass
     decision = _fetch_retention_decision(output, source, summary.id)
     if decision is not None:
-        lines["Retention"] = f"{'kept' if decision.keep else 'will be deleted'}: {'; '.join(decision.reasons)}"
+        verdict = "kept" if decision.keep else "will be deleted"
+        lines["Retention"] = f"{verdict}: {'; '.join(decision.reasons)}"
     output.print_result(summary, format_properties(lines), manifest=manifest, retention=decision)
 
 
 def _fetch_retention_decision(output: Output, source: Source, snapshot_id: str) -> RetentionDecision | None:
-    """Return why a snapshot is kept. Only the cluster has the rules, but a snapshot must be shown without it, too."""
+    """Return the retention decision for a snapshot, or None without access to the cluster, which stores the rules."""
     if source.is_direct:
         return None
     try:
         snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
         return snapshots.explain(snapshot_id, repository=source.repository).proto.decision
     except QuiesceError as error:
-        output.print_message(f"Warning: the retention of the snapshot is unknown. {error}")
+        output.print_message(f"Warning: could not determine the snapshot's retention status. {error}")
         return None
 
 
@@ -209,15 +219,17 @@ def _fetch_retention_decision(output: Output, source: Source, snapshot_id: str) 
 @click.option(
     "--force",
     is_flag=True,
-    help="Also delete the last complete snapshot, or one that cannot be read or has disappeared.",
+    help="Delete the snapshot even if it is the last complete one, is unreadable, or is missing from the repository.",
 )
 @add_yes_option
 @add_source_options
 @pass_output
 def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source: Source) -> None:
-    """Delete a snapshot that is not pinned. `snapshots prune` frees its space after the grace period.
+    """Delete a snapshot.
 
     $ quiesce snapshots delete 20261218T183000Z-3fa9c1
+
+    Pinned snapshots cannot be deleted. `quiesce snapshots prune` frees the storage space after a grace period.
     """
     _refuse_latest(snapshot_id)
     route = open_route(source)
@@ -226,13 +238,14 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source:
         details = route.get(snapshot_id, with_window=True)
         loss = _describe_snapshot_loss(details.summary)
         if end_ms := details.sole_base_end_ms:
-            window_loss = f" The recovery window loses all times from this snapshot to {format_time(end_ms)}."
+            window_loss = f" The recovery window loses the period from this snapshot to {format_time(end_ms)}."
     except DamagedObject:
         loss = f"This deletes snapshot {snapshot_id}, whose manifest cannot be read."
     except UnknownSnapshot:
         if not force or source.is_direct:
             raise
-        loss = f"Snapshot {snapshot_id} has disappeared. This ends the warnings about it."
+        loss = f"Snapshot {snapshot_id} is missing from the repository. This clears the warnings about it."
+
     output.confirm_change(lambda: loss + window_loss)
     route.delete(snapshot_id, force=force)
     output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.{window_loss}")
@@ -240,7 +253,9 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source:
 
 def _refuse_latest(snapshot_id: str) -> None:
     if snapshot_id == LATEST:
-        raise click.UsageError("This command needs the id of the snapshot, because `latest` may change at any time.")
+        raise click.UsageError(
+            "Specify a snapshot id. `latest` is not allowed here, because it may change at any time."
+        )
 
 
 def _describe_snapshot_loss(summary: SnapshotSummary) -> str:
@@ -248,20 +263,22 @@ def _describe_snapshot_loss(summary: SnapshotSummary) -> str:
     return (
         f"This deletes snapshot {summary.id} of {format_time(taken_ms)} ({format_age(clock_ms() - taken_ms)}). "
         f"Databases: {_format_snapshot_databases(summary)}. "
-        f"It has {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}."
+        f"It contains {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}."
     )
 
 
 @snapshots_group.command(name="pin", cls=MutatingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots)
-@click.option("--reason", required=True, help="Reason, shown to other operators.")
+@click.option("--reason", required=True, help="Reason for pinning the snapshot, shown to other operators.")
 @add_source_cluster_option
 @add_source_options
 @pass_output
 def pin_snapshot_command(output: Output, snapshot_id: str, reason: str, source: Source) -> None:
-    """Keep a snapshot until it is unpinned. `latest` is the newest snapshot of all databases.
+    """Protect a snapshot from deletion until it is unpinned.
 
     $ quiesce snapshots pin latest --reason "before the migration"
+
+    Use `latest` to select the newest snapshot that includes all databases.
     """
     route = open_route(source)
     resolved_id = route.resolve_id(snapshot_id)
@@ -276,11 +293,12 @@ def pin_snapshot_command(output: Output, snapshot_id: str, reason: str, source: 
 @add_source_options
 @pass_output
 def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> None:
-    """Remove the pins of a snapshot. Retention rules apply to it again. A running restore still keeps it.
+    """Unpin a snapshot, so that retention rules apply to it again.
 
     $ quiesce snapshots unpin 20261218T183000Z-3fa9c1
 
-    This needs the right `purge`, which only the role purger has.
+    A snapshot that is being restored stays protected until the restore finishes. This command requires the `purge`
+    right, which only the `purger` role grants.
     """
     _refuse_latest(snapshot_id)
     count = open_route(source).unpin(snapshot_id)
@@ -290,37 +308,45 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
 
 @snapshots_group.command("forget", cls=MutatingCommand)
 @names_option(
-    "--policy", "policies", shell_complete=complete_policies, required=True, help="Name of the policy. Repeatable."
+    "--policy",
+    "policies",
+    shell_complete=complete_policies,
+    required=True,
+    help="Policy whose retention rules to apply. Can be repeated.",
 )
-@click.option("--dry-run", is_flag=True, help="Only show which snapshots would be deleted, and why.")
+@click.option("--dry-run", is_flag=True, help="Show which snapshots would be deleted and why, without deleting them.")
 @add_yes_option
 @coordinator_option
 @pass_output
 def forget_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, coordinator: str) -> None:
-    """Delete the snapshots that a policy does not keep.
+    """Delete snapshots according to a policy's retention rules.
 
     $ quiesce snapshots forget --policy nightly --dry-run
 
-    After each backup, a policy does this by itself. `quiesce snapshots prune` then frees the space, after its
-    grace period.
+    Policies do this automatically after each backup. `quiesce snapshots prune` frees the storage space after a grace
+    period.
     """
     retention = connect_coordinator(coordinator).retention
+
+    def describe_deletions() -> str:
+        decisions: list[RetentionDecision] = []
+        for policy in policies:
+            decisions += to_protos(retention.plan(policy))
+        return _describe_forgotten_snapshots(decisions)
+
     if not dry_run:
-        output.confirm_change(
-            lambda: _describe_forgotten_snapshots(
-                [decision for policy in policies for decision in to_protos(retention.plan(policy))]
-            )
-        )
+        output.confirm_change(describe_deletions)
+
     outcomes: list[_RetentionOutcome] = []
     for policy in policies:
-        result = (
-            ApplyRetentionResponse(decisions=to_protos(retention.plan(policy)))
-            if dry_run
-            else retention.apply(policy).proto
-        )
+        if dry_run:
+            result = ApplyRetentionResponse(decisions=to_protos(retention.plan(policy)))
+        else:
+            result = retention.apply(policy).proto
         if result.removed_change_files:
             output.print_message(f"{format_amount(result.removed_change_files, 'change files')} deleted.")
         outcomes += _list_outcomes(policy, result, dry_run=dry_run)
+
     has_copies = len({outcome.decision.repository for outcome in outcomes}) > 1
     columns: list[Column[_RetentionOutcome]] = [
         Column("id", "decision.snapshot_id"),
@@ -343,29 +369,25 @@ class _RetentionOutcome:
 
 def _list_outcomes(policy: str, result: ApplyRetentionResponse, *, dry_run: bool) -> Iterator[_RetentionOutcome]:
     refused = {refusal.snapshot_id: refusal.reason for refusal in result.refused}
+    deleted_outcome = "would go" if dry_run else "gone"
     for decision in result.decisions:
         if decision.snapshot_id in refused:
             yield _RetentionOutcome(policy, decision, "stays", refused[decision.snapshot_id])
         else:
-            outcome = "keep" if decision.keep else "would go" if dry_run else "gone"
+            outcome = "keep" if decision.keep else deleted_outcome
             yield _RetentionOutcome(policy, decision, outcome, "; ".join(decision.reasons))
 
 
 def _describe_forgotten_snapshots(decisions: list[RetentionDecision]) -> str:
-    """Return which snapshots `forget_snapshots` would delete now, for `Output.confirm_change`."""
+    """Return the confirmation prompt for `snapshots forget`, or an empty string if nothing would be deleted."""
     deletions = [decision for decision in decisions if not decision.keep]
     if not deletions:
         return ""
-    return "\n".join(
-        [
-            f"This deletes {len(deletions)} of {len(decisions)} snapshots.",
-            *(
-                f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  {deletion.repository}  "
-                f"{escape_to_single_line('; '.join(deletion.reasons))}"
-                for deletion in deletions
-            ),
-        ]
-    )
+    lines = [f"This deletes {len(deletions)} of {len(decisions)} snapshots."]
+    for deletion in deletions:
+        reason = escape_to_single_line("; ".join(deletion.reasons))
+        lines.append(f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  {deletion.repository}  {reason}")
+    return "\n".join(lines)
 
 
 @snapshots_group.command(name="accept-loss", cls=MutatingCommand)
@@ -374,55 +396,68 @@ def _describe_forgotten_snapshots(decisions: list[RetentionDecision]) -> str:
 @coordinator_option
 @pass_output
 def accept_loss(output: Output, repository: str, coordinator: str) -> None:
-    """Accept a known loss, so that backups continue.
+    """Acknowledge known data loss, so that backups can continue.
 
     $ quiesce snapshots accept-loss
 
-    Use it if the recovery window has lost times for good: after a clock jump, a lost change file, or a snapshot that
-    was deleted on purpose. The command deletes nothing.
+    The command does not delete anything. Use it in one of these situations:
 
-    Backups are refused if the repository has snapshots of this cluster's name from another lineage. That happens after
-    a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
-    Otherwise accept that the cluster lacks that data. The snapshots stay restorable, and retention keeps them.
+    1. The recovery window has a permanent gap, because the clock jumped, a change file was lost, or a snapshot was
+    deleted on purpose.
 
-    The command also accepts a trial cluster that has used the repository.
+    2. Backups are refused because the cluster was reinstalled or its disks were rolled back. The repository then holds
+    snapshots with the same cluster name, but with data that this cluster does not have. If you need that data, restore
+    one of those snapshots instead. If you accept the loss, they remain restorable and retention does not delete them.
+
+    3. A test cluster has used the same repository.
     """
     snapshots = connect_coordinator(coordinator).snapshots
     output.confirm_change(lambda: _describe_loss(snapshots.accept_loss(repository=repository, dry_run=True).proto))
     others = snapshots.accept_loss(repository=repository).proto
-    text = "Nothing to accept: no snapshot is in conflict, and the recovery window has lost no time."
+    text = "Nothing to accept: there are no conflicting snapshots, and no part of the recovery window was lost."
     if accepted := _describe_loss(others):
         text = f"Loss accepted. {accepted} Nothing is deleted."
     output.print_result(others, text)
 
 
 def _describe_loss(others: OtherSnapshots) -> str:
-    losses = [f"the data of {_format_other_snapshots(others)}"] if others.count else []
-    losses += ["the archived writes from before it was set back"] if others.archive_diverged else []
-    losses += ["the times that its recovery window has lost"] if others.window_short else []
-    return f"This cluster continues without {', and without '.join(losses)}." if losses else ""
+    """Describe what `accept-loss` gives up, or return an empty string if there is nothing to accept."""
+    losses = []
+    if others.count:
+        losses.append(f"the data of {_format_other_snapshots(others)}")
+    if others.archive_diverged:
+        losses.append("the archived writes from before it was rolled back")
+    if others.window_short:
+        losses.append("the periods that are missing from its recovery window")
+    if not losses:
+        return ""
+    return f"This cluster continues without {', and without '.join(losses)}."
 
 
 @snapshots_group.command(name="hand-over", cls=MutatingCommand)
-@click.option("--source-cluster", required=True, metavar="NAME|ID", help="Name or id of the other cluster.")
+@click.option(
+    "--source-cluster", required=True, metavar="NAME|ID", help="Name or id of the cluster that created the snapshots."
+)
 @coordinator_repository_option
 @add_yes_option
 @coordinator_option
 @pass_output
 def hand_over_snapshots(output: Output, source_cluster: str, repository: str, coordinator: str) -> None:
-    """Let retention delete the snapshots of another cluster.
+    """Apply retention rules to another cluster's snapshots.
 
     $ quiesce snapshots hand-over --source-cluster 5cc2e3e0
 
-    Each policy then treats the snapshots of the other cluster's policy with the same name as its own, in all its
-    repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
-    cluster never had, you need the right `purge`.
+    Each policy of this cluster adopts the snapshots that the other cluster created under the same policy name, and may
+    then delete them. This applies to all of the policy's repositories. Manual snapshots, and snapshots that the other
+    cluster creates later, are not affected.
+
+    Adopting a snapshot with data that was never in this cluster requires the `purge` right.
     """
     snapshots = connect_coordinator(coordinator).snapshots
 
     def describe_loss() -> str:
         others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True).proto
-        return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
+        return f"This allows this cluster's policies to delete {_format_other_snapshots(others)}."
 
     output.confirm_change(describe_loss)
     others = snapshots.hand_over(source_cluster, repository=repository).proto
@@ -442,15 +477,17 @@ def _format_other_snapshots(others: OtherSnapshots) -> str:
 @click.option(
     "--grace",
     type=DURATION,
-    help="Minimum time since an object became unused (default: 24h, or the coordinator's setting).",
+    help="Only delete objects that have been unused for this long (default: the coordinator's setting, or 24h).",
 )
-@click.option("--dry-run", is_flag=True, help="Only show how much would be deleted.")
+@click.option("--dry-run", is_flag=True, help="Show how much data would be deleted, without deleting it.")
 @add_source_options
 @pass_output
 def prune_unused_objects(output: Output, grace: int | None, dry_run: bool, source: Source) -> None:
-    """Free the space of deleted snapshots. Objects must have been unused for the grace period.
+    """Free the storage space used by deleted snapshots.
 
     $ quiesce snapshots prune --dry-run
+
+    An object is deleted only after it has been unused for the grace period (see --grace).
     """
     report = open_route(source).collect_garbage(grace, dry_run=dry_run)
     verb = "would be deleted" if dry_run else "deleted"
@@ -459,6 +496,6 @@ def prune_unused_objects(output: Output, grace: int | None, dry_run: bool, sourc
         f"Still in the grace period: {format_amount(report.waiting, 'unused objects')}, "
         f"{format_size(report.waiting_bytes)}."
     )
-    output.print_result(
-        report, "Another collection is running, and does the same work." if report.superseded else text, dry_run=dry_run
-    )
+    if report.superseded:
+        text = "Another garbage collection is already running, and will free the space."
+    output.print_result(report, text, dry_run=dry_run)

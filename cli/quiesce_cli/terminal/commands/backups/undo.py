@@ -1,4 +1,4 @@
-"""quiesce undo, which reverts statements in the running cluster. `recover.py` runs and shows it as a recovery."""
+"""quiesce undo: reverts statements in the running cluster. An undo is a recovery job, so it reuses `recover.py`."""
 
 from __future__ import annotations
 
@@ -25,17 +25,26 @@ from quiesce_cli.terminal.part_recovery import ON_CONFLICT, add_steps_option
 
 @click.command(name="undo", cls=MutatingCommand)
 @click.argument("statements", nargs=-1, metavar="[STATEMENT]...")
-@click.option("--since", "since_ms", type=PAST_TIME, help="Without ids: all statements from this time on.")
-@click.option("--until", "until_ms", type=PAST_TIME, help="Only up to this time.")
+@click.option("--since", "since_ms", type=PAST_TIME, help="Undo all statements that ran since this time.")
+@click.option("--until", "until_ms", type=PAST_TIME, help="Only undo statements that ran up to this time.")
 @click.option(
-    "--database", default="", shell_complete=complete_databases, metavar="NAME", help="Only look in this database."
+    "--database",
+    default="",
+    shell_complete=complete_databases,
+    metavar="NAME",
+    help="Only undo statements in this database.",
 )
-@click.option("--user", metavar="NAME", help="Only look at the statements of this user.")
-@click.option("--on-conflict", type=ON_CONFLICT, default="fail", help="For later changes, taken keys and constraints.")
+@click.option("--user", metavar="NAME", help="Only undo statements run by this user.")
+@click.option(
+    "--on-conflict",
+    type=ON_CONFLICT,
+    default="fail",
+    help="What to do if the undo conflicts with a later change, a unique key or a constraint.  [default: fail]",
+)
 @add_steps_option
 @coordinator_repository_option
-@click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--detach", is_flag=True, help="Do not wait for the end.")
+@click.option("--dry-run", is_flag=True, help="Show what would be reverted, without changing anything.")
+@click.option("--detach", is_flag=True, help="Start the undo without waiting for it to finish.")
 @add_yes_option
 @coordinator_option
 @pass_output
@@ -51,23 +60,27 @@ def undo_statement(
     detach: bool,
     **options: Any,
 ) -> None:
-    """Revert statements or transactions, and keep all later work.
+    """Revert statements or transactions while keeping all later changes.
 
     $ quiesce undo 5f0c2a9e41d7b386 --dry-run
 
-    STATEMENT is an id from `quiesce history`. Or --user and --since select all that a script did. Changed fields get
-    their old values, deleted records come back, and created ones are deleted. The undo is a job: it continues after
-    Ctrl-C. It can be undone, too, but only by its id: --since never selects an undo.
+    STATEMENT is an id from `quiesce history`. To revert everything that a script did, use --user and --since instead.
+    Changed fields are reset to their old values, deleted records are recreated, and inserted records are deleted.
+
+    The undo runs as a background job, so Ctrl-C does not cancel it. An undo can itself be reverted, but only by its
+    statement id, not with --since.
     """
     if not statements and since_ms is None:
-        raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")
+        raise click.UsageError("Specify a STATEMENT id, or select statements with --user and --since.")
+
     recoveries = connect_coordinator(coordinator).recoveries
     selection: dict[str, Any] = {
         "since": to_datetime(since_ms or 0),
         "until": to_datetime(until_ms or 0),
         "database": database,
     }
-    # The job makes all checks of a dry run before it writes. After --detach, though, nobody would see its refusal.
+    # With --yes, skip the dry run, because the job makes the same checks before it writes. --detach still needs the
+    # dry run, because the user would not see the job fail.
     if output.confirmed and not (dry_run or detach):
         job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **selection, **options))
         follow_recovery(output, stream_protos(job.watch()))
@@ -78,7 +91,7 @@ def undo_statement(
         return stream_protos(job.watch())
 
     def start_undo(plan: Job) -> Iterator[JobProgress]:
-        # A time may select more statements by now than the user has confirmed.
+        # Pass the confirmed ids, because the time range may include more statements by now.
         undo = plan.recovery.request.undo.resolved
         job = recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
         return stream_protos(job.watch())

@@ -1,1 +1,1 @@
-"""The commands that set up a cluster, run its daemons, and look after its nodes."""
+"""Commands that set up a cluster, run its daemons, and manage its nodes."""

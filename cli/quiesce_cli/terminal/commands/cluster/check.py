@@ -1,4 +1,4 @@
-"""The command `quiesce nodes check`: checks whether the disk of a stopped node still holds what was written to it."""
+"""quiesce nodes check: checks the data directory of a stopped node for corruption."""
 
 from __future__ import annotations
 
@@ -16,16 +16,21 @@ if TYPE_CHECKING:
 
 @click.command("check")
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@click.option("--quick", is_flag=True, help="Do not check records and indexes.")
-@click.option("--extent", is_flag=True, help="Also print the content id, records and links that a snapshot would have.")
+@click.option("--quick", is_flag=True, help="Skip checking records and indexes.")
+@click.option(
+    "--extent",
+    is_flag=True,
+    help="Also print the data checksum (content id) and the record and link counts, for comparison with a snapshot.",
+)
 @pass_output
 def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> int:
-    """Check DIRECTORY, the data of a stopped node. The command changes nothing in it.
+    """Check the data directory of a stopped node for damage.
 
     $ quiesce nodes check node-1
 
-    Reads and compares the identity, the Raft log, the store and the checkpoints. It prints what it read,
-    the end of the log, and all damage. The exit code is 0 without damage, and 8 if there is some.
+    The command checks that the node's identity, Raft log, store and checkpoints are intact and consistent, without
+    modifying them. It prints a summary, the last log position, and any damage. The exit code is 8 if damage is found,
+    and 0 otherwise.
     """
     from quiesce.errors import ExitCode, FileUnusable
     from quiesce_node.data_directory import IDENTITY_FILE, DataDirectory
@@ -46,6 +51,8 @@ def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> in
 
 
 class _ProgressAdapter:
+    """Converts the increments that the check reports into the running total that a progress bar expects."""
+
     def __init__(self, bar: ProgressDisplay) -> None:
         self._bar = bar
         self._done = 0
@@ -57,13 +64,14 @@ class _ProgressAdapter:
 
 
 def _print_check_result(output: Output, result: DirectoryCheckResult) -> None:
-    # Operators compare nodes by the end of their logs.
+    # Operators use the last log position to compare nodes.
     last_index, last_term = result.log.last or (None, None)
     text = "\n".join(_format_result_lines(result))
     output.print_result(result, text, intact=not result.findings.count, last_index=last_index, last_term=last_term)
 
 
 def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
+    """Format the report: the node's identity, statistics about its Raft log and store, and then the findings."""
     log = result.log
     content = result.content
     findings = result.findings
@@ -73,14 +81,19 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
         f"{format_amount(log.entries, 'entries')}, {format_size(log.size)}."
     )
     if log.last and log.base:
+        last_index, last_term = log.last
+        base_index, _ = log.base
+        voted_for = log.vote or "no node"
         lines.append(
-            f"  It ends at index {log.last[0]}, term {log.last[1]}; begins after {log.base[0]}; committed at least "
-            f"up to {log.commit}; term {log.term}, vote for {log.vote or 'no node'}."
+            f"  It ends at index {last_index}, term {last_term}; begins after {base_index}; committed at least "
+            f"up to {log.commit}; current term {log.term}, voted for {voted_for}."
         )
+
     files = result.files
     lines.append(f"Store: {format_amount(files.tables, 'tables')}, {format_size(files.bytes)}.")
     if result.applied is not None:
-        lines.append(f"  Applied log: up to index {result.applied[0]}, term {result.applied[1]}.")
+        applied_index, applied_term = result.applied
+        lines.append(f"  Applied log: up to index {applied_index}, term {applied_term}.")
     if result.deep:
         lines.append(
             f"  {format_amount(content.databases, 'databases')}, {format_amount(content.records, 'records')}, "
@@ -99,14 +112,15 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
         ]
     if result.checkpoints:
         lines.append(f"Checkpoints: {', '.join(map(str, result.checkpoints))}.")
+
     lines += [f"Note: {note}" for note in findings.notes]
     lines += [f"DAMAGED: {finding.to_text()}" for finding in findings.listed]
     if findings.count > len(findings.listed):
-        lines.append(f"DAMAGED: {findings.count - len(findings.listed)} more like these")
+        lines.append(f"DAMAGED: {findings.count - len(findings.listed)} more not shown")
     if not findings.count:
         lines.append("No damage found.")
     else:
-        lines.append("Unless the node can repair itself, replace it: see `quiesce nodes replace --help`.")
+        lines.append("If the node cannot repair itself, replace it. See `quiesce nodes replace --help`.")
     return lines
 
 
@@ -116,6 +130,6 @@ def _format_node_identity(result: DirectoryCheckResult) -> str:
         return f"{result.path}: the identity cannot be read."
     members = ""
     if result.membership is not None:
-        members = f" of {', '.join(f'{node.node_id}={node.address}' for node in result.membership.nodes)}"
+        members = " of " + ", ".join(f"{node.node_id}={node.address}" for node in result.membership.nodes)
     removed = "; it was removed" if identity.removed else ""
     return f"Node {identity.node_id}{members}, cluster {identity.lineage.name}{removed}, in {result.path}."

@@ -1,4 +1,4 @@
-"""The command `quiesce coordinator`. It imports the daemon late, so that `quiesce --help` is quick."""
+"""quiesce coordinator: runs the coordinator daemon, which is imported lazily to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def start_coordinator(**values: Any) -> None:
         from quiesce_coordinator.daemon import serve
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
 
-    # On a machine with a node, the node's clients come first. The child processes inherit this.
+    # Lower the CPU priority, so that a node on the same host can serve its clients first. Child processes inherit it.
     os.nice(_NICE)
     configure_logs(log_format=settings.log_format, level=settings.log_level)
     warn_of_unknown_variables()

@@ -1,4 +1,4 @@
-"""quiesce health: asks the standard gRPC health service of a daemon, for probes."""
+"""quiesce health: queries a daemon's standard gRPC health service, for use in probes."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from quiesce_cli.terminal.output import Output, pass_output
     "--service",
     default="",
     metavar="NAME",
-    help="Name of a gRPC service, for example quiesce.v1.Backups (default: the whole process).",
+    help="gRPC service to check, for example quiesce.v1.Backups (default: the daemon as a whole).",
 )
 @click.option(
-    "--timeout", "timeout_ms", type=DURATION, default="3s", show_default=True, help="Maximum wait for the answer."
+    "--timeout", "timeout_ms", type=DURATION, default="3s", show_default=True, help="How long to wait for a response."
 )
 @pass_output
 def check_health(output: Output, address: str, service: str, timeout_ms: int) -> None:
-    """Check whether a node or a coordinator serves. The exit code is 0 if it does.
+    """Check whether a node or coordinator is healthy. The exit code is 0 if it is.
 
     $ quiesce health 127.0.0.1:7101
 
-    A drained node is healthy: its process serves, but its service quiesce.v1.Records does not.
+    A drained node counts as healthy. To check whether a node serves clients, add --service quiesce.v1.Records.
     """
     addresses = split_addresses(address)
     if len(addresses) > 1:
-        raise InvalidRequest(detail=f"`{address}` is more than one address")
+        raise InvalidRequest(detail=f"`{address}` contains more than one address. Specify a single HOST:PORT")
     status = asyncio.run(fetch_serving_status(addresses[0], service, timeout_ms / 1000))
     if status != SERVING:
         status_name = health_pb2.HealthCheckResponse.ServingStatus.Name(status).lower().replace("_", " ")
         raise reasons.not_serving(address=addresses[0], service=service or "the process", detail=status_name)
-    output.print_result({"address": addresses[0], "service": service, "serving": True}, f"{addresses[0]} serves.")
+    output.print_result({"address": addresses[0], "service": service, "serving": True}, f"{addresses[0]} is serving.")

@@ -1,10 +1,10 @@
-"""The command `quiesce init`: writes all that the hosts of a new or a recovered cluster need.
+"""quiesce init: generates the configuration, certificates and keys for the hosts of a cluster.
 
-One command serves both cases, so that an operator repeats known steps after the loss of a site.
+The same command sets up a new cluster and, with --from-kit, rebuilds one from its recovery kit. An operator who has
+lost a site can therefore follow familiar steps.
 
-Repositories come first, because they fail most often and cannot be removed again. Until the end, a marker file has
-their keys. So the command can be repeated after any error, crash or power cut. The marker is removed only when all
-other files are durable.
+The repositories are created first, because that step fails most often and cannot be undone. Their keys are kept in a
+marker file until all other files are durable, so the command can be rerun after any error, crash or power failure.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, cre
 from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAlarms, KitRepository, RecoveryKit
 from quiesce_core.repository.maintenance.recovery_kit import (
     DEFAULT_KIT_FILE,
-    describe_repository,
     ensure_cluster_key,
     has_replaced_authority,
+    prepare_kit_entry,
     read_authority,
     restore_key_objects,
     write_authority,
@@ -77,7 +77,7 @@ from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 _UNFINISHED_MARKER = "init.unfinished"
-# The caller in the audit log.
+# The name under which the initial admin token appears in the audit log.
 _FIRST_ADMIN = "first-admin"
 # The name of production's repository in a staging cluster.
 _SOURCE_REPOSITORY = "source"
@@ -85,16 +85,17 @@ _SOURCE_REPOSITORY = "source"
 
 @dataclass(slots=True)
 class PreparedRepositories:
-    """The repositories of the cluster, after they were created or examined.
+    """Collects the results of creating or inspecting the cluster's repositories.
 
     Args:
-        addresses: by name, for the coordinators.
-        keys: for the hosts.
-        kit_entries: for the new recovery kit.
-        latest_snapshots: by the name of each repository that can be restored. None: it is not known.
-        manifests: the snapshots with the cluster's name, of all repositories and lineages.
-        report: one line for the operator about each repository that can be used.
-        warnings: what will not work, each with its remedy.
+        addresses: the repository addresses by name, for the coordinator configuration.
+        keys: the repository keys to install on the hosts.
+        kit_entries: the entries for the new recovery kit.
+        latest_snapshots: the newest snapshot in each restorable repository, by repository name. The value is None if
+            damage or multiple lineages make it impossible to determine.
+        manifests: all snapshots with the cluster's name, across repositories and lineages.
+        report: one line of output for each usable repository.
+        warnings: problems that the operator must fix, each with its remedy.
     """
 
     addresses: dict[str, str] = field(default_factory=dict)
@@ -106,19 +107,23 @@ class PreparedRepositories:
     warnings: list[str] = field(default_factory=list)
 
     def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
-        """Return the repository to restore from, and its newest snapshot. Among equal ones, the first is preferred."""
+        """Return the name and newest snapshot of the repository to restore from. The first repository wins a tie."""
         if plan.standby:
             name = self._choose_followed_repository()
             return name, self.latest_snapshots[name]
-        # A repository that needs a choice comes first, because a copy may lack one of its lineages.
-        return max(
-            self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else math.inf
-        )
+
+        def get_recency(name: str) -> float:
+            manifest = self.latest_snapshots[name]
+            # Prefer a repository in which the operator has to choose, because a copy may be missing a lineage.
+            return manifest.log_position.time_ms if manifest else math.inf
+
+        name = max(self.latest_snapshots, key=get_recency)
+        return name, self.latest_snapshots[name]
 
     def _choose_followed_repository(self) -> str:
-        """Return a repository with the backups of the present primary, if possible one that is not at its site.
+        """Return the repository for a standby to follow: one with the current primary's backups, ideally off-site.
 
-        We assume that `default` is at the site of the first primary, and that each promotion has changed the site.
+        This assumes that `default` is at the original primary's site, and that every promotion switched sites.
         """
         snapshots = {name: manifest for name, manifest in self.latest_snapshots.items() if manifest is not None}
         names = list(self.latest_snapshots)
@@ -127,36 +132,65 @@ class PreparedRepositories:
             newest = max(snapshots.values(), key=lambda manifest: manifest.log_position.time_ms)
             names = [name for name, manifest in snapshots.items() if manifest.cluster_id == newest.cluster_id]
             promotions = len(Lineage.from_manifest(newest).list_takeovers())
-        if promotions % 2 and DEFAULT_REPOSITORY in names:
+        is_default_off_site = promotions % 2 == 1
+        if is_default_off_site and DEFAULT_REPOSITORY in names:
             return DEFAULT_REPOSITORY
         return next((name for name in names if name != DEFAULT_REPOSITORY), DEFAULT_REPOSITORY)
 
 
 @click.command("init")
 @click.argument("name", default="")
-@click.option("--host", "host_texts", multiple=True, metavar="HOST[:PORT]", help="Host of a node. Repeatable.")
-@click.option("--kubernetes", is_flag=True, help="Instead of hosts: write Secrets and Helm values.")
-@click.option("--repository", type=NEW_REPOSITORY, metavar="ADDRESS", help="Place for the encrypted repository.")
-@click.option("--repositories", default="", metavar="LIST", help="Repositories for copies: NAME=ADDRESS,…")
+@click.option(
+    "--host", "host_texts", multiple=True, metavar="HOST[:PORT]", help="Host to run a node on. Can be repeated."
+)
+@click.option(
+    "--kubernetes", is_flag=True, help="Generate Kubernetes Secrets and Helm values instead of host directories."
+)
+@click.option(
+    "--repository",
+    type=NEW_REPOSITORY,
+    metavar="ADDRESS",
+    help="Directory or bucket URL for the encrypted backup repository.",
+)
+@click.option(
+    "--repositories", default="", metavar="LIST", help="Additional repositories for backup copies, as NAME=ADDRESS,…"
+)
 @click.option(
     "--lock-days",
     type=click.IntRange(1, MAX_LOCK_DAYS),
     metavar="DAYS",
-    help="For this time, snapshots cannot be deleted.",
+    help="Protect each snapshot from deletion for this many days, using S3 Object Lock.",
 )
-@click.option("--compression", type=click.Choice(COMPRESSIONS), help="Of the repositories (default: zstd).")
+@click.option(
+    "--compression", type=click.Choice(COMPRESSIONS), help="Compression algorithm for the repositories (default: zstd)."
+)
 @webhook_option
 @heartbeat_option
 @click.option(
-    "--helm-values", "values_path", type=click.Path(path_type=Path), metavar="FILE", help="Your values for the chart."
+    "--helm-values",
+    "values_path",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="File with custom values for the Helm chart. Requires --kubernetes.",
 )
 @click.option(
-    "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
+    "--from-kit",
+    "kit_path",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Generate the configuration from this recovery kit, for example to rebuild a lost cluster.",
 )
-@click.option("--staging", is_flag=True, help="With --from-kit: a separate cluster with the data, but without users.")
-@click.option("--standby", is_flag=True, help="With --from-kit: prepare a standby.")
-@click.option("--standby-heartbeat", default="", metavar="URL", help="URL that the healthy standby calls.")
-@click.option("--directory", type=DIRECTORY, metavar="DIR", help="New directory for the files (default: NAME).")
+@click.option(
+    "--staging",
+    is_flag=True,
+    help="Configure a staging cluster for a copy of the backed-up data, without the user accounts. Requires "
+    "--from-kit.",
+)
+@click.option("--standby", is_flag=True, help="Configure a read-only standby cluster. Requires --from-kit.")
+@click.option(
+    "--standby-heartbeat", default="", metavar="URL", help="Monitoring URL that the standby pings while it is healthy."
+)
+@click.option("--directory", type=DIRECTORY, metavar="DIR", help="New directory to write the files to (default: NAME).")
 @pass_output
 def init_cluster(
     output: Output,
@@ -176,59 +210,67 @@ def init_cluster(
     standby_heartbeat: str,
     directory: Path | None,
 ) -> None:
-    """Prepare the cluster NAME: one ready directory for each host.
+    """Generate the configuration for a cluster, with one directory per host.
 
     $ quiesce init shop --host a --host b --host c --repository s3://backups
 
-    It also creates the encrypted repositories, the certificate authority, the recovery kit, and a context with all
-    rights. Use three or five hosts.
+    NAME is the cluster name. Use three or five hosts. The command also creates the encrypted repositories, the
+    certificate authority, the recovery kit, and a context with full access to the cluster.
 
-    If the site is lost, use --from-kit. Give only what differs from the kit, and
-    the address of a repository that is gone.
+    To rebuild a cluster after losing all of its hosts, use --from-kit, and specify only the settings that differ from
+    the kit. If a repository was lost too, specify the address at which to recreate it.
     """
     kit = None if kit_path is None else read_kit(kit_path)
-    # The kit whose cluster continues here.
+    # Set only if this cluster continues the kit's cluster and inherits its settings. Staging only reads its backups.
     own_kit = None if staging else kit
+    has_deployment = bool(host_texts) or kubernetes
+    # Maps each error message to the condition that triggers it.
     conflicts = {
-        "--staging needs --from-kit, and a NAME that differs from the one in the kit.": (
+        "--staging requires --from-kit, and a NAME that differs from the cluster name in the kit.": (
             staging and (kit is None or name in ("", kit.cluster_name))
         ),
-        "--standby needs --from-kit, and --host or --kubernetes.": standby and not (kit and (host_texts or kubernetes)),
-        "--standby-heartbeat needs --standby.": standby_heartbeat and not standby,
-        "--kubernetes and --host exclude each other.": kubernetes and host_texts,
-        "--helm-values needs --kubernetes.": values_path and not kubernetes,
-        "The repositories of a kit keep their locks. Omit --lock-days.": own_kit is not None and lock_days,
-        "The repositories of a kit keep their compression. Omit --compression.": own_kit is not None and compression,
+        "--standby requires --from-kit, and either --host or --kubernetes.": standby and not (kit and has_deployment),
+        "--standby-heartbeat requires --standby.": standby_heartbeat and not standby,
+        "--kubernetes and --host cannot be used together.": kubernetes and host_texts,
+        "--helm-values requires --kubernetes.": values_path and not kubernetes,
+        "Cannot change the lock period of the kit's repositories. Omit --lock-days.": own_kit and lock_days,
+        "Cannot change the compression of the kit's repositories. Omit --compression.": own_kit and compression,
     }
-    if messages := [message for message, applies in conflicts.items() if applies]:
-        raise click.UsageError(" ".join(messages))
+    _reject_conflicting_options(conflicts)
+
     if own_kit is not None:
         name = name or own_kit.cluster_name
-        host_texts = () if kubernetes else host_texts or own_kit.hosts
-    required = {"NAME": name, "--host or --kubernetes": host_texts or kubernetes, "--repository": repository or own_kit}
-    if missing := [option for option, value in required.items() if not value]:
-        raise click.UsageError(f"Missing: {', '.join(missing)}.")
+        if not has_deployment:
+            host_texts = own_kit.hosts
+    _require_options(
+        {"NAME": name, "--host or --kubernetes": host_texts or kubernetes, "--repository": repository or own_kit}
+    )
+
     name = parse_cluster_name("NAME", name)
     hosts = parse_hosts(host_texts)
-    # Heartbeats from staging would hide that the backups of production have stopped.
+    # Staging inherits no alarms, because its heartbeats would mask an outage of the production backups.
     alarms = update_alarms(own_kit.alarms if own_kit else KitAlarms(), webhook, heartbeats)
-    # The kit does not get this URL, because a second standby that inherits it would hide the death of the first.
+    # This URL is not stored in the kit, because a second standby that inherited it would mask a failure of the first.
     standby_heartbeat = parse_secret_url("--standby-heartbeat", standby_heartbeat)
-    # Staging inherits no values, because they may name the service account and the credentials of production.
+    # Staging inherits no Helm values, because they may reference production's service account and credentials.
     inherited_values = own_kit.helm_values if own_kit else ""
     helm_values = read_helm_values(values_path) if values_path else inherited_values
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
     addresses |= parse_named_repositories("--repositories", repositories)
     if kubernetes:
-        check_buckets({entry.name: entry.address for entry in (own_kit.repositories if own_kit else ())} | addresses)
+        kit_addresses = {entry.name: entry.address for entry in own_kit.repositories} if own_kit else {}
+        check_buckets(kit_addresses | addresses)
+
     directory = directory or Path(f"{name}-standby" if standby and not staging else name).absolute()
-    # A standby has the name of its primary, whose context must stay.
+    # A standby shares its primary's cluster name, so its context needs another name to keep the primary's context.
     context = parse_cluster_name("--directory", directory.name) if standby and hosts else name
     _refuse_finished_directory(directory)
-    if hosts and (standby or own_kit is None or name != own_kit.cluster_name):
+    replaces_original = own_kit is not None and name == own_kit.cluster_name and not standby
+    if hosts and not replaces_original:
         _check_context_replaceable(context, directory)
     _check_addresses(addresses, directory, own_kit)
 
+    # Validation is complete. Set up the repositories and the certificate authority, then write the files.
     os.umask(0o077)
     try:
         new_keys = _begin_directory(directory, hosts)
@@ -239,13 +281,14 @@ def init_cluster(
             if kit is not None:
                 _add_source_repository(prepared, kit, addresses.pop(_SOURCE_REPOSITORY, ""))
             _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
-        keys = list(dict.fromkeys(filter(None, prepared.keys)))
+
+        unique_keys = list(dict.fromkeys(key for key in prepared.keys if key))
         plan = ClusterPlan(
-            name,
-            hosts,
-            prepared.addresses,
-            keys,
-            alarms,
+            name=name,
+            hosts=hosts,
+            repositories=prepared.addresses,
+            keys=unique_keys,
+            alarms=alarms,
             await_restore=kit is not None,
             staging=staging,
             standby=standby,
@@ -265,8 +308,9 @@ def init_cluster(
             repositories=tuple(prepared.kit_entries),
             alarms=alarms,
         )
+
         _write_cluster_files(directory, plan, prepared, kit)
-        # Late, because the kit of an unfinished attempt is never deleted: it may be the operator's only one.
+        # Write the kit late, because a retry never deletes it: it may be the operator's only copy.
         write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         if hosts:
             prepared.warnings += _write_admin_context(context, authority, plan)
@@ -275,30 +319,47 @@ def init_cluster(
     except OSError as error:
         raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
 
+    _print_init_result(output, directory, context, plan, prepared)
+
+
+def _reject_conflicting_options(conflicts: Mapping[str, object]) -> None:
+    """Raise a single usage error with every message (key) whose condition (value) is true."""
+    messages = [message for message, applies in conflicts.items() if applies]
+    if messages:
+        raise click.UsageError(" ".join(messages))
+
+
+def _require_options(values: Mapping[str, object]) -> None:
+    """Raise a single usage error that lists every option whose value is empty."""
+    missing = [option for option, value in values.items() if not value]
+    if missing:
+        raise click.UsageError(f"Missing required arguments: {', '.join(missing)}.")
+
+
+def _print_init_result(
+    output: Output, directory: Path, context: str, plan: ClusterPlan, prepared: PreparedRepositories
+) -> None:
+    """Print what was created, the operator's next steps, and any warnings."""
     next_command = _format_next_command(plan, prepared)
     result_json = {
-        "cluster_name": name,
+        "cluster_name": plan.name,
         "directory": str(directory),
-        "hosts": {host.node_address: str(directory / host.directory_name) for host in hosts},
+        "hosts": {host.node_address: str(directory / host.directory_name) for host in plan.hosts},
         "repositories": prepared.addresses,
         "kit": str(directory / DEFAULT_KIT_FILE),
-        "context": context if hosts else None,
+        "context": context if plan.hosts else None,
         "warnings": prepared.warnings,
         "next_command": next_command,
     }
     output.print_result(result_json, _format_next_steps(directory, context, plan, prepared.report, next_command))
-    _print_warnings(output, prepared.warnings)
-
-
-def _print_warnings(output: Output, warnings: Sequence[str]) -> None:
-    # A structured result contains the warnings, and stays the last line.
+    # A structured result already contains the warnings, and must remain the last line.
     if not output.structured:
-        for warning in warnings:
+        for warning in prepared.warnings:
             output.print_message(f"Warning: {warning}")
 
 
 def _refuse_finished_directory(directory: Path) -> None:
-    """Raise FileUnusable if an earlier run has finished here. After a power cut, the operator may not know that."""
+    """Raise FileUnusable if an earlier run completed here, which the operator may not know after a power failure."""
     try:
         names = {path.name for path in directory.iterdir()}
     except OSError:
@@ -313,44 +374,49 @@ def _refuse_finished_directory(directory: Path) -> None:
 
 
 def _check_context_replaceable(name: str, directory: Path) -> None:
-    """Raise InvalidRequest if the context exists, unless an unfinished attempt in this directory has written it."""
-    # The context may have the only token of another cluster's administrator.
-    if (context := read_contexts().contexts.get(name)) is not None and (
-        context.ca != str(directory / CERTIFICATES_DIRECTORY / AUTHORITY)
-        or not (directory / _UNFINISHED_MARKER).exists()
-    ):
+    """Raise InvalidRequest if the context exists, unless an unfinished attempt in this directory created it."""
+    context = read_contexts().contexts.get(name)
+    if context is None:
+        return
+    uses_this_directory = context.ca == str(directory / CERTIFICATES_DIRECTORY / AUTHORITY)
+    if not (uses_this_directory and (directory / _UNFINISHED_MARKER).exists()):
+        # The context may hold the only admin token for another cluster.
         raise InvalidRequest(
-            detail=f"there is a context `{name}` already. Choose another name, or run: quiesce context remove {name}"
+            detail=f"context `{name}` already exists. Choose another name, or run: quiesce context remove {name}"
         )
 
 
 def _check_addresses(addresses: Mapping[str, str], directory: Path, own_kit: RecoveryKit | None) -> None:
-    """Raise InvalidRequest for a repository in the new directory, or at the address of another one in the kit."""
+    """Reject a repository address that is inside the output directory, or belongs to another repository in the kit."""
+    kit_entries = own_kit.repositories if own_kit else ()
     for name, address in addresses.items():
         location = parse_repository_address(address)
         if isinstance(location, Path) and location.is_relative_to(directory):
             raise InvalidRequest(
-                detail=f"repository {address} is in {directory}, the directory for the files of the hosts. Choose a "
-                "place that all hosts have mounted"
+                detail=f"repository {address} is inside the output directory {directory}. Choose a location that is "
+                "mounted on all hosts"
             )
-        for entry in own_kit.repositories if own_kit else ():
+        for entry in kit_entries:
             if entry.name not in addresses and entry.has_address(location):
                 raise InvalidRequest(
-                    detail=f"{address} is repository {entry.name} of the kit, and is used without an option. If "
-                    f"repository {name} is lost, give an empty place for its future snapshots"
+                    detail=f"{address} is already in the kit as repository {entry.name}, so you do not need to specify "
+                    f"it. If repository {name} is lost, specify an empty location for its future snapshots"
                 )
 
 
 def _begin_directory(directory: Path, hosts: Sequence[Host]) -> list[str]:
-    """Create the directory, or clean it after an unfinished attempt. Return the two keys for new repositories.
+    """Create the output directory, or clean up after an unfinished attempt. Return the cluster and recovery keys.
+
+    The keys are generated once and stored in the marker file, so that a retry can open the repositories that an
+    earlier attempt created.
 
     Raises:
-        FileUnusable: the directory has other files.
-        OSError: it cannot be written.
+        FileUnusable: the directory contains unrelated files.
+        OSError: the directory cannot be written.
     """
     marker = directory / _UNFINISHED_MARKER
     if marker.exists():
-        # They belong to the attempt: the directory was empty before it.
+        # These files are safe to delete, because the directory was empty before the unfinished attempt.
         host_directories = [directory / host.directory_name for host in hosts]
         host_directories += [file.parent for file in directory.glob("*/node.toml")]
         for path in (directory / CERTIFICATES_DIRECTORY, *host_directories):
@@ -371,10 +437,13 @@ def _create_repositories(
     lock_days: int,
     compression: Compression,
 ) -> None:
-    """Create encrypted repositories, unless an unfinished attempt has done so.
+    """Create an encrypted repository at each address, and record it in `prepared`.
+
+    An existing repository is reused if its key and settings match, which means that an unfinished attempt created it.
+    Any other existing repository is "foreign". `keys` contains the cluster key and the recovery key.
 
     Raises:
-        InvalidRequest: there is another repository at an address, or an address is given twice.
+        InvalidRequest: an address holds a foreign repository, or is specified twice.
         The errors of `create_repository`.
     """
     cluster_key, recovery_key = keys
@@ -394,12 +463,13 @@ def _create_repositories(
             is_foreign = True
         if is_foreign:
             raise InvalidRequest(
-                detail=f"there is a repository at {address} already. To recover its cluster, use --from-kit. "
+                detail=f"a repository already exists at {address}. To restore its cluster, use --from-kit. "
                 "For a new cluster, choose another address"
             )
-        entry = describe_repository(name, address, keys, clock_ms())
+
+        entry = prepare_kit_entry(name, address, keys, clock_ms())
         if any(other.id == entry.id for other in prepared.kit_entries):
-            raise InvalidRequest(detail=f"two repositories have the address {address}")
+            raise InvalidRequest(detail=f"the address {address} is used for two repositories")
         prepared.addresses[name] = address
         prepared.kit_entries.append(entry)
         prepared.report.append(f"Repository {name} created: {address}, {format_protection(True, entry.lock_days)}.")
@@ -409,36 +479,43 @@ def _create_repositories(
 def _recover_repositories(
     prepared: PreparedRepositories, kit: RecoveryKit, addresses: Mapping[str, str], directory: Path
 ) -> None:
-    """Make the repositories of a kit usable again. One with a snapshot is enough, unless `addresses` names another.
+    """Reopen the repositories in a recovery kit, restore their missing key objects, and record them in `prepared`.
+
+    `addresses` contains the addresses that the operator specified, by repository name. These repositories must be
+    usable. Any other unusable repository only causes a warning, as long as one repository contains a snapshot.
 
     Raises:
-        InvalidRequest: the kit has no repository of a name, or no repository has a snapshot.
-        The errors of a repository in `addresses`.
+        InvalidRequest: a name is not in the kit, or no repository contains a snapshot.
+        Any error from a repository in `addresses`.
     """
     kit_names = [entry.name for entry in kit.repositories]
     if unknown_names := {*addresses, DEFAULT_REPOSITORY} - {*kit_names}:
-        raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`. It has: {', '.join(kit_names)}")
+        raise InvalidRequest(
+            detail=f"the kit has no repository `{min(unknown_names)}`. Available repositories: {', '.join(kit_names)}"
+        )
+
     for kit_entry in kit.repositories:
         name = kit_entry.name
         address = addresses.get(kit_entry.name, kit_entry.address)
         entry = msgspec.structs.replace(kit_entry, address=address)
         try:
-            # With the address in the kit, another repository at this address is refused.
+            # Putting the address into the kit ensures that a different repository at this address is rejected.
             single_kit = msgspec.structs.replace(kit, repositories=(entry,))
-            # An empty place may be a wrong address or a missing mount. Only the operator can know.
-            # A plain repository is never created, because a changed kit could switch the encryption off in this way.
+            # Recreate a repository only on request, because an empty location may be a typo or a missing mount.
+            # Never create an unencrypted one, because a tampered kit could disable encryption that way.
             may_create = name in addresses and entry.encrypted
             restore_key_objects(single_kit, address, clock_ms(), name=name if may_create else "")
             keys = [ensure_cluster_key(single_kit, address, clock_ms()), entry.recovery_key] if entry.encrypted else []
-            entry = describe_repository(name, address, keys, clock_ms())
+            entry = prepare_kit_entry(name, address, keys, clock_ms())
             _find_latest_snapshot(prepared, name, address, KeyFile.from_kit(single_kit), kit.cluster_name)
         except QuiesceError as error:
             if name in addresses:
                 raise
             prepared.warnings.append(_format_unusable_repository(entry, error, directory))
+
         if not entry.encrypted and any(other.encrypted for other in kit.repositories):
             prepared.warnings.append(
-                f"Repository {name} is not encrypted. The daemons use it only with "
+                f"Repository {name} is not encrypted. To allow the daemons to use it, set "
                 f"{PLAIN_VARIABLE}={shlex.quote(address)}."
             )
         prepared.addresses[name] = address
@@ -448,32 +525,32 @@ def _recover_repositories(
 
 
 def _format_unusable_repository(entry: KitRepository, error: QuiesceError, directory: Path) -> str:
-    sentences = [f"Backups to repository {entry.name} will fail."]
-    sentences.append(
-        f"There is nothing at {entry.address}." if isinstance(error, RepositoryMissing) else error.message()
-    )
-    if isinstance(error, RepositoryMissing) and entry.lock_days:
-        sentences.append("Deleted snapshots are hidden until their locks end.")
+    """Return the warning about a repository in the kit that cannot be opened, including the remedies."""
+    is_missing = isinstance(error, RepositoryMissing)
+    cause = f"No repository was found at {entry.address}." if is_missing else error.message()
+    sentences = [f"Backups to repository {entry.name} will fail.", cause]
+    if is_missing and entry.lock_days:
         sentences.append(
-            "To read them, add the parameter `bucket-time` to the address, with a time before the deletion."
+            "Deleted snapshots remain in the bucket until their locks expire. "
+            "To read them, add the `bucket-time` parameter to the address, with a time before the deletion."
         )
     if entry.encrypted:
         option = "--repository " if entry.name == DEFAULT_REPOSITORY else f"--repositories {entry.name}="
         sentences.append(
-            f"If it is gone for good, delete {directory}, and run this command again with `{option}ADDRESS`: an empty "
-            "place, which may be the old one."
+            f"If the repository is permanently lost, delete {directory} and run this command again with "
+            f"`{option}ADDRESS`. ADDRESS must be an empty location, and can be the old address."
         )
     return " ".join(sentences)
 
 
 def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> None:
-    """Write the kit's certificate authority. Create a new one if the kit has none, or one that was replaced since."""
-    # Any lineage counts, because the operator has not chosen one yet.
+    """Restore the kit's certificate authority. Create a new one if it is missing from the kit or was rotated since."""
+    # Consider all lineages, because the operator has not chosen one yet.
     manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
     if kit.authority is None:
         reason = "The kit has no certificate authority."
     elif manifest is not None and has_replaced_authority(kit, manifest):
-        # It may have been replaced because its key has leaked. The applications do not trust it anyway.
+        # The old authority's key may have leaked, and applications no longer trust it anyway.
         reason = (
             "The certificate authority of this kit was replaced before the newest snapshot. If you have a newer kit, "
             f"delete {authority.parent}, and use that kit."
@@ -486,10 +563,10 @@ def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authori
 
 
 def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, address: str) -> None:
-    """Let a staging cluster read production's repository. Nothing is written there, and no recovery key is passed on.
+    """Give a staging cluster access to production's repository, without writing to it or sharing its recovery key.
 
     Raises:
-        InvalidRequest: it has no snapshot.
+        InvalidRequest: the repository contains no snapshot.
         The errors of `open_repository`.
     """
     address = address or next((entry.address for entry in kit.repositories if entry.name == DEFAULT_REPOSITORY), "")
@@ -505,30 +582,32 @@ def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, add
 def _find_latest_snapshot(
     prepared: PreparedRepositories, name: str, address: str, key_file: KeyFile, cluster_name: str
 ) -> None:
-    """Record and report the newest snapshot of a cluster in a repository. Raises the errors of `open_repository`."""
+    """Find the cluster's newest snapshot in a repository, and record it in `prepared` with a line for the report.
+
+    If damage or multiple lineages prevent a choice, None is recorded. Raises the errors of `open_repository`.
+    """
     repository = open_repository(address, key=key_file)
     manifests = repository.list_snapshots(lambda _: None)
     prepared.manifests += select_cluster_snapshots(manifests, cluster_name)
     try:
         manifest = find_snapshot(repository, LATEST, cluster_name)
     except UnknownSnapshot:
-        text = "It has no snapshot of all databases."
+        text = "It contains no snapshot that includes all databases."
     except QuiesceError as error:
         if not is_error(error, reasons.several_clusters, DamagedObject):
             raise
-        prepared.latest_snapshots[name], text = None, error.message()
+        prepared.latest_snapshots[name] = None
+        text = error.message()
     else:
         prepared.latest_snapshots[name] = manifest
-        text = (
-            f"Newest snapshot: {manifest.snapshot_id}, with the data of {format_time(manifest.log_position.time_ms)}."
-        )
+        text = f"Newest snapshot: {manifest.snapshot_id}, with data as of {format_time(manifest.log_position.time_ms)}."
     prepared.report.append(f"Repository {name}: {address}. {text}")
 
 
 def _check_restorable(prepared: PreparedRepositories) -> None:
     if not prepared.latest_snapshots:
         causes = " ".join((*prepared.report, *prepared.warnings))
-        raise InvalidRequest(detail=f"no snapshot can be read from the repositories of the kit. {causes.rstrip('.')}")
+        raise InvalidRequest(detail=f"no snapshot can be read from the kit's repositories. {causes.rstrip('.')}")
 
 
 def _write_cluster_files(
@@ -538,12 +617,16 @@ def _write_cluster_files(
     for host in plan.hosts:
         write_host_directory(directory, plan, host)
     if not plan.hosts:
-        source_repository, source_cluster = (prepared.choose_source(plan)[0], kit.cluster_name) if kit else ("", "")
+        source_repository = ""
+        source_cluster = ""
+        if kit:
+            source_repository, _ = prepared.choose_source(plan)
+            source_cluster = kit.cluster_name
         write_release_files(directory, plan, source_repository, source_cluster)
 
 
 def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> list[str]:
-    """Write a context for the first administrator, and make it the current one. Return the warnings about it."""
+    """Save and select a context for the first administrator. Return a warning if it replaced a different context."""
     contexts = read_contexts()
     previous = contexts.contexts.get(name)
     contexts.contexts[name] = ClusterContext(
@@ -557,26 +640,27 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> list[
     if previous is None or (previous.cluster, previous.ca) == (plan.node_addresses, str(authority / AUTHORITY)):
         return []
     warning = (
-        f"Context `{name}` was replaced. It had the nodes {previous.cluster} and the coordinators "
-        f"{previous.coordinator}. If that cluster still runs, add a context for it: see `quiesce context add --help`."
+        f"Context `{name}` was replaced. It pointed to the nodes {previous.cluster} and the coordinators "
+        f"{previous.coordinator}. If that cluster is still running, add a context for it "
+        "(see `quiesce context add --help`)."
     )
     return [warning]
 
 
 def _sign_admin_token(authority: Path) -> str:
-    """Return a token with all rights. It needs no user, so it also works while the cluster waits for a restore."""
-    # The key is not kept: it would also open the internal ports.
+    """Return a token with all rights. It is not tied to a user, so it works while the cluster awaits a restore."""
+    # Discard the signing key, because it would also grant access to the internal ports.
     with tempfile.TemporaryDirectory(dir=authority) as temp_name:
         directory = Path(temp_name)
         issue_certificate(authority, _FIRST_ADMIN, directory, days=CERTIFICATE_DAYS)
         token = sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
-    # Otherwise a power cut could bring the deleted key back.
+    # Make the deletion durable, so that the key cannot reappear after a power failure.
     fsync(authority)
     return token
 
 
 def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
-    """Return the command that follows the start of the daemons."""
+    """Return the command that the operator should run after starting the daemons."""
     if plan.hosts:
         return _format_restore_command(plan, prepared) if plan.await_restore else _format_policy_command(plan)
     if plan.await_restore:
@@ -586,10 +670,13 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
 
 def _format_restore_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
     name, manifest = prepared.choose_source(plan)
-    option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
-    # The name of a snapshot would also choose a lineage, and insist on that snapshot even if it is damaged.
-    option += f" --source-cluster {shlex.quote(manifest.cluster_name)}" if manifest else ""
-    return f"quiesce restore {'--standby' if plan.standby else '--at end'}{option}"
+    command = "quiesce restore --standby" if plan.standby else "quiesce restore --at end"
+    if name != DEFAULT_REPOSITORY:
+        command += f" --repository {name}"
+    if manifest:
+        # Avoid a snapshot id, which would also select a lineage, and force that snapshot even if it is damaged.
+        command += f" --source-cluster {shlex.quote(manifest.cluster_name)}"
+    return command
 
 
 def _format_policy_command(plan: ClusterPlan) -> str:
@@ -600,10 +687,11 @@ def _format_policy_command(plan: ClusterPlan) -> str:
 def _format_next_steps(
     directory: Path, context: str, plan: ClusterPlan, report: Sequence[str], next_command: str
 ) -> str:
+    """Format the summary, followed by the numbered steps that the operator must take to start the cluster."""
     lines = [*report, f"Alarms: {plan.alarms.describe()}.", f"Cluster {plan.name} is prepared in {directory}."]
     if plan.hosts:
-        lines.append(f"Context `{context}` is the current one now. Its token has all rights.")
-    lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} away from this site. {KIT_SECRECY}"]
+        lines.append(f"The current context is now `{context}`. Its token grants all rights.")
+    lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} off-site. {KIT_SECRECY}"]
     if plan.hosts:
         lines += _format_host_steps(plan)
         restore_step = "3. Restore the data:"
@@ -614,14 +702,14 @@ def _format_next_steps(
     if plan.standby and not plan.staging:
         lines.append("   The standby must follow a repository that would survive the loss of the primary's site.")
     if plan.await_restore and not (plan.staging or plan.standby):
-        lines.append("4. Resume the policies, which come back paused. The restore prints the command.")
-        lines.append("5. Restart the applications, because their clients refuse the new cluster.")
+        lines.append("4. Resume the policies, which are paused after a restore. The restore prints the command.")
+        lines.append("5. Restart the applications, because running clients reject the new cluster.")
     return "\n".join(lines)
 
 
 def _format_host_steps(plan: ClusterPlan) -> list[str]:
     lines = [
-        "2. Copy the content of each directory to /etc/quiesce on its host, for the user `quiesce`. Start the daemons:"
+        "2. Copy each directory's contents to /etc/quiesce on its host, owned by user `quiesce`. Start the daemons:"
     ]
     for host in plan.hosts:
         units = "quiesce-node quiesce-coordinator" if host.coordinator_address else "quiesce-node"
@@ -630,9 +718,10 @@ def _format_host_steps(plan: ClusterPlan) -> list[str]:
 
 
 def _format_helm_steps(directory: Path) -> list[str]:
-    secrets_path, values_path = (shlex.quote(str(directory / name)) for name in (SECRETS_FILE, VALUES_FILE))
+    secrets_path = shlex.quote(str(directory / SECRETS_FILE))
+    values_path = shlex.quote(str(directory / VALUES_FILE))
     return [
-        "2. Give the namespace the credentials of the buckets (docs/guide/kubernetes.md). Install, with your IMAGE:",
+        "2. Add the bucket credentials to the namespace (docs/guide/kubernetes.md). Then install, using your IMAGE:",
         f"     kubectl apply --server-side -f {secrets_path}",
         f"     helm install quiesce deploy/helm/quiesce -f {values_path} --set image=IMAGE",
     ]

@@ -1,4 +1,4 @@
-"""The command `quiesce node`, which runs a node daemon. It imports the daemon late: `quiesce --help` must be quick."""
+"""quiesce node: runs the node daemon, which is imported lazily to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _SWITCH_INTERVAL_S = 0.0005
 @click.command("node", context_settings={"auto_envvar_prefix": "QUIESCE_NODE", "show_default": False})
 @add_config_options(KEYS)
 def start_node(**values: Any) -> None:
-    """Run one node of a cluster until it is stopped.
+    """Run a cluster node in the foreground.
 
     $ quiesce node --config node.toml
 
-    A new node also needs --members and --cluster-name, or --join.
+    On the first start, specify --members and --cluster-name to form a new cluster, or --join to join an existing one.
     """
     config = parse_node_config(values)
     with speed_up_imports():
@@ -38,7 +38,7 @@ def start_node(**values: Any) -> None:
     # With a short interval, threads that scan or apply return the interpreter lock to the event loop sooner. With two
     # scans running, this doubled the number of point reads and halved their p50 latency.
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    # An empty gRPC call costs about 140 µs of processor time with uvloop, and 230 µs with asyncio's own event loop.
+    # An empty gRPC call costs about 140 µs of CPU time with uvloop, and 230 µs with asyncio's own event loop.
     run_daemon_process(
         partial(run_daemon, config),
         config.certificates,

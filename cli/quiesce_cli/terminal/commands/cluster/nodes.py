@@ -1,4 +1,4 @@
-"""quiesce nodes: shows the nodes of a cluster, drains them, and changes the members."""
+"""quiesce nodes: lists and drains the nodes of a cluster, and changes its membership."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, typ
 @cluster_option
 @click.pass_context
 def nodes_group(ctx: click.Context, cluster: str) -> None:
-    """List, add, replace, remove, drain, check and salvage nodes. Without a subcommand: list.
+    """List, add, replace, remove, drain, check and salvage nodes. Lists the nodes by default.
 
     $ quiesce nodes
     """
@@ -86,23 +86,25 @@ def list_nodes(output: Output, cluster: str) -> None:
 
 
 def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> Iterator[str]:
-    """Yield what the table of nodes cannot show: a blocked level, leases, and the problems of nodes."""
+    """Yield the messages printed below the node table: a blocked cluster level, active leases, and node problems."""
     level, supported = get_cluster_levels(statuses)
     if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
         yield reason
+
     reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
     leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
     for lease in leases.values():
-        state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
+        state = "is serving, and holds a checkpoint for" if lease.keep_serving else "is drained for"
         yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
+
     for member, status in statuses:
         if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
             yield status.message()
         elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
             command = f"quiesce nodes replace {member.node_id}"
-            yield f"Node {member.node_id} has stopped with {status.fields['cause']}. Replace it: {command}"
+            yield f"Node {member.node_id} stopped with {status.fields['cause']}. Replace it: {command}"
         elif isinstance(status, QuiesceError):
-            yield f"Node {member.node_id} at {member.address} does not answer: {status}"
+            yield f"Node {member.node_id} at {member.address} is unreachable: {status}"
         elif status.scrub.damage:
             yield f"Node {member.node_id} is damaged. See docs/runbooks/node-damaged.md"
         elif member.node_id in status.diverged_nodes:
@@ -115,17 +117,20 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
 
 @nodes_group.command(name="level", cls=MutatingCommand)
 @click.option(
-    "--hold/--rise", "hold", default=None, help="Hold the level, or let it rise again. Default: only show it."
+    "--hold/--rise",
+    "hold",
+    default=None,
+    help="Keep the current data format version (--hold), or allow automatic format upgrades again (--rise).",
 )
 @cluster_option
 @pass_output
 def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
-    """Show the level of the cluster, hold it, or let it rise.
+    """Show or freeze the cluster level (data format version).
 
     $ quiesce nodes level --hold
 
-    The level rises by itself after all nodes were upgraded. Then the nodes cannot return to the previous version. To
-    keep this possible, hold the level before the upgrade.
+    The level is raised automatically once all nodes have been upgraded. After that, the nodes cannot be downgraded to
+    the previous version. To keep a downgrade possible, run this command with --hold before you upgrade.
     """
     client = connect_cluster(cluster)
     if hold is not None:
@@ -143,22 +148,26 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
     "ttl_ms",
     type=DURATION,
     required=True,
-    help="Duration of the lease, for example 10m. The node serves again after it.",
+    help="How long to keep the node out of service, for example 10m.",
 )
-@click.option("--reason", default="maintenance", show_default=True, help="Reason, shown by `quiesce nodes`.")
+@click.option(
+    "--reason", default="maintenance", show_default=True, help="Reason for draining the node, shown by `quiesce nodes`."
+)
 @cluster_option
 @pass_output
 def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: str) -> None:
-    """Drain a node for a limited time. It refuses clients, but still stores and votes.
+    """Take a node out of service for a limited time.
 
     $ quiesce nodes drain 2 --for 10m --reason "new disk"
+
+    A drained node does not serve clients, but it still replicates writes and counts towards the quorum.
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
     lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms / 1000).proto
     output.print_result(
         lease,
         f"Node {node_id} is drained for at most {format_exact_duration(ttl_ms)} (epoch {lease.epoch}).\n"
-        f"To end this earlier: quiesce nodes undrain {node_id}",
+        f"To return it to service sooner: quiesce nodes undrain {node_id}",
     )
 
 
@@ -177,18 +186,18 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:
         client.admin.release_lease(lease.epoch)
-        output.print_result({"node_id": node_id, "epoch": lease.epoch}, f"Node {node_id} returns to service.")
+        output.print_result({"node_id": node_id, "epoch": lease.epoch}, f"Node {node_id} is returning to service.")
 
 
 def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
-    """Return the lease under which a node is drained, or None. The leader has its latest state."""
+    """Return the lease under which a node is drained, or None. Uses the leader's status, which is the most recent."""
     client.admin.members()
     for _, status in to_status_protos(client.admin.statuses()):
         if isinstance(status, NodeStatus) and status.role == NodeRole.NODE_ROLE_LEADER:
             lease = status.lease
             is_drained = status.HasField("lease") and lease.node_id == node_id and not lease.keep_serving
             return lease if is_drained else None
-    raise InvalidRequest(detail="the cluster has no leader now, and only the leader can end a lease. Try again later")
+    raise InvalidRequest(detail=f"cannot undrain node {node_id} while the cluster has no leader. Try again later")
 
 
 @nodes_group.command("release-space", cls=MutatingCommand)
@@ -196,21 +205,23 @@ def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
 @cluster_option
 @pass_output
 def release_space(output: Output, node_id: int, cluster: str) -> None:
-    """End the views and checkpoints that hold disk space.
+    """Free the disk space held by open reads and checkpoints.
 
     $ quiesce nodes release-space 2
 
-    Their scans, queries, exports and backups move to another node, or fail.
+    The node releases the read views and checkpoints that are holding disk space. Scans, queries, exports and backups
+    that were using them move to another node, or fail.
     """
     response = connect_cluster(cluster).admin.release_space(node_id).proto
     views = response.views
     checkpoints = response.checkpoints
-    output.print_result(
-        response,
-        f"Node {node_id} has ended {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
-        if views or checkpoints
-        else f"No view and no checkpoint holds space on node {node_id}.",
-    )
+    if views or checkpoints:
+        text = (
+            f"Node {node_id} released {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
+        )
+    else:
+        text = f"No views or checkpoints are holding space on node {node_id}."
+    output.print_result(response, text)
 
 
 @nodes_group.command(name="transfer-leader", cls=MutatingCommand)
@@ -218,7 +229,7 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 @cluster_option
 @pass_output
 def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
-    """Make a node the leader. The default is the follower with the newest log.
+    """Transfer leadership to another node. NODE_ID defaults to the most up-to-date follower.
 
     $ quiesce nodes transfer-leader 3
     """
@@ -229,7 +240,7 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
 # Leadership may have to move first, and the new leader must then hear from the other nodes.
 _CHANGE_TIMEOUT_S = 15.0
 _POLL_INTERVAL_S = 0.5
-# After this time without progress, `add --promote` says what it waits for.
+# After this long without progress, `add --promote` reports what it is waiting for.
 _STALLED_S = 10.0
 
 
@@ -237,7 +248,7 @@ def _parse_node_id_and_address(text: str) -> tuple[int, str]:
     """Parse a node's id and its address, such as `4=host:port`. Raises ValueError."""
     node, equals, address = text.partition("=")
     if not equals or not node.isascii() or not node.isdigit() or not int(node):
-        raise ValueError(f"`{text}` is not a node's id and its address, like 4=10.0.0.4:7101")
+        raise ValueError(f"`{text}` must have the form ID=HOST:PORT, for example 4=10.0.0.4:7101")
     try:
         return int(node), parse_node_address(f"node {node}", address)
     except InvalidConfiguration as error:
@@ -252,16 +263,25 @@ _node_address_argument = click.argument(
 @nodes_group.command("add", cls=MutatingCommand)
 @_node_address_argument
 @click.option("--promote", is_flag=True, help="Wait until the node has caught up, then make it a voter.")
-@click.option("--wait", "wait_ms", type=DURATION, default="1h", show_default=True, help="Maximum wait of --promote.")
+@click.option(
+    "--wait",
+    "wait_ms",
+    type=DURATION,
+    default="1h",
+    show_default=True,
+    help="How long --promote waits for the node to catch up.",
+)
 @cluster_option
 @pass_output
 def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int, cluster: str) -> None:
-    """Add a node with a new id. It replicates the log and serves reads, but has no vote until it is promoted.
+    """Add a node to the cluster.
 
     $ quiesce nodes add 4=10.0.0.4:7101 --promote
 
-    Start the node before or after this command, with --join. You can repeat the command. If you interrupt it while it
-    waits, the node remains added.
+    The node id must not have been used before. The node joins as a learner: it replicates the log and serves reads,
+    but does not vote until it is promoted. Start the node with --join, either before or after running this command.
+
+    The command is safe to repeat. If you interrupt it while it is waiting, the node remains a member.
     """
     node_id, address = node
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
@@ -269,8 +289,8 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     start_command = _build_node_start_command(node_id, address, member_list)
     json_form = {"node_id": node_id, "address": address, "start": start_command}
     added_text = (
-        f"Node {node_id} added at {address}. Unless it runs already, start it there with an empty data directory.\n"
-        f"It also needs the other nodes' settings for TLS and repositories.\n  {start_command}"
+        f"Node {node_id} added at {address}. If it is not running yet, start it there with an empty data directory.\n"
+        f"Use the same TLS and repository settings as on the other nodes.\n  {start_command}"
     )
     if not promote:
         output.print_result(
@@ -290,6 +310,10 @@ def _build_node_start_command(node_id: int, address: str, members: MemberList) -
 
 
 def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadline_s: float) -> None:
+    """Retry promoting a learner until it has caught up with the leader's log, and show its progress.
+
+    Raises the cluster's refusal if waiting cannot help, or after `deadline_s`, a `time.monotonic()` value.
+    """
     match_index = -1
     last_progress_s = time.monotonic()
     with output.show_progress(f"Node {node_id} catching up", unit="entries") as progress:
@@ -301,12 +325,13 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
                 is_behind = is_error(error, reasons.membership_change_refused) and "match_index" in error.fields
                 if not is_behind or time.monotonic() >= deadline_s:
                     raise
-                previous_match_index, match_index = match_index, int(error.fields["match_index"])
+                previous_match_index = match_index
+                match_index = int(error.fields["match_index"])
                 progress.update(match_index, int(error.fields["last_index"]))
                 if match_index != previous_match_index:
                     last_progress_s = time.monotonic()
                 elif time.monotonic() - last_progress_s >= _STALLED_S:
-                    # The node may not run, or cannot be reached.
+                    # The node may be down or unreachable.
                     output.print_message(f"Still waiting: {error.fields['detail']}.")
                     last_progress_s = time.monotonic()
             else:
@@ -317,17 +342,25 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
 @nodes_group.command("replace", cls=MutatingCommand)
 @_node_id_argument
 @click.option("--address", metavar="HOST:PORT", default="", help="Address of the new node (default: the old address).")
-@click.option("--wait", "wait_ms", type=DURATION, default="1h", show_default=True, help="Maximum wait for its vote.")
+@click.option(
+    "--wait",
+    "wait_ms",
+    type=DURATION,
+    default="1h",
+    show_default=True,
+    help="How long to wait for the new node to catch up and become a voter.",
+)
 @add_yes_option
 @cluster_option
 @pass_output
 def replace_node(output: Output, node_id: int, address: str, wait_ms: int, cluster: str) -> None:
-    """Replace a node whose data is lost. It gets a new id.
+    """Replace a node that has lost its data.
 
     $ quiesce nodes replace 3
 
-    Start the node's daemon before or after this command, with its unchanged configuration and certificate. It sets its
-    old data aside, copies the data from the leader, and becomes a voter. You can interrupt and repeat the command.
+    Start the node with its existing configuration and certificate, either before or after running this command. The
+    node gets a new id, moves any old data aside, copies the current data from the leader, and becomes a voter. The
+    command is safe to interrupt and repeat.
     """
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
     output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members().proto))
@@ -335,19 +368,19 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
     if successor.learner:
         output.print_message(
             f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
-            "Start its daemon, unless it runs already."
+            "Start its daemon if it is not running yet."
         )
         try:
             _promote_when_caught_up(output, client, successor.node_id, time.monotonic() + wait_ms / 1000)
         except QuiesceError:
             output.print_message(
-                f"Node {node_id} is removed, but the promotion of node {successor.node_id} has not finished. "
+                f"Node {node_id} was removed, but node {successor.node_id} has not been promoted yet. "
                 "Repeat this command to continue."
             )
             raise
     elif not _is_node_running(client, successor.node_id):
         raise reasons.membership_change_refused(
-            detail=f"node {node_id} was already replaced by node {successor.node_id}, which does not answer. If that "
+            detail=f"node {node_id} was already replaced by node {successor.node_id}, which is unreachable. If that "
             f"node is lost too, run `quiesce nodes replace {successor.node_id}`"
         )
     output.print_result(
@@ -357,13 +390,15 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
 
 
 def _describe_node_replacement(node_id: int, member_list: MemberList) -> str:
-    """Return what a replacement means, for `Output.confirm_change`. Raises UnknownNode."""
+    """Return the confirmation prompt for replacing a node; empty if it is already removed. Raises UnknownNode."""
     removal = _describe_node_removal(node_id, member_list)
-    return removal and f"{removal} A node with a new id then takes its place."
+    if not removal:
+        return ""
+    return f"{removal} A node with a new id then takes its place."
 
 
 def _find_successor(node_id: int, member_list: MemberList) -> Member:
-    """Return the member that has the place of a replaced node now. Raises MembershipChangeRefused."""
+    """Follow the chain of replacements from `node_id` to the current member. Raises MembershipChangeRefused."""
     successor_id = node_id
     for replacement in member_list.replacements:
         if replacement.node_id == successor_id:
@@ -388,7 +423,7 @@ def _is_node_running(client: Client, node_id: int) -> bool:
 @cluster_option
 @pass_output
 def promote_node(output: Output, node_id: int, cluster: str) -> None:
-    """Make an added node a voter. It must have caught up.
+    """Promote a learner to a voting member. The node must have caught up with the leader.
 
     $ quiesce nodes promote 4
     """
@@ -398,17 +433,20 @@ def promote_node(output: Output, node_id: int, cluster: str) -> None:
 
 @nodes_group.command("remove", cls=MutatingCommand)
 @_node_id_argument
-@click.option("--force", is_flag=True, help="Also remove a running node that the cluster needs.")
+@click.option(
+    "--force", is_flag=True, help="Remove a running node even if the cluster could not tolerate a failure afterwards."
+)
 @add_yes_option
 @cluster_option
 @pass_output
 def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None:
-    """Remove a node from the cluster for good. Its id cannot be used again.
+    """Permanently remove a node from the cluster. Its id cannot be reused.
 
     $ quiesce nodes remove 2
 
-    If the node is the leader, another node becomes the leader first. The command is refused if the remaining nodes that
-    answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
+    If the node is the leader, leadership is transferred first. The command fails unless a majority of the remaining
+    voters is reachable. If removing a running node would leave the cluster unable to tolerate a failure, you must add
+    --force.
     """
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
     output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members().proto))
@@ -416,16 +454,16 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
         member_list,
-        f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, "
-        "it stops by itself. Its data directory cannot be used again.",
+        f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node is "
+        "still running, it will stop automatically. Its data directory cannot be reused.",
     )
 
 
 def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
-    """Return what the removal of a node means, for `Output.confirm_change`.
+    """Return the confirmation prompt for removing a node, or an empty string if it is already removed.
 
     Raises:
-        UnknownNode: the cluster never had this node.
+        UnknownNode: the node was never a member.
     """
     if node_id in member_list.removed_node_ids:
         return ""
@@ -433,20 +471,21 @@ def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
     if node_id not in addresses:
         raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, addresses)))
     voters = [member.node_id for member in member_list.members if not member.learner and member.node_id != node_id]
-    tolerated_failures = (len(voters) - 1) // 2 or "None"
+    voter_ids = ", ".join(map(str, voters)) or "none"
+    tolerated_failures = max((len(voters) - 1) // 2, 0)
     return (
-        f"This removes node {node_id} at {addresses[node_id]} for good. Its copy of the data becomes useless. "
-        f"Remaining voters: {', '.join(map(str, voters)) or 'none'}. {tolerated_failures} of them may fail."
+        f"This permanently removes node {node_id} at {addresses[node_id]}. Its copy of the data cannot be reused. "
+        f"Remaining voters: {voter_ids}. The cluster will tolerate {format_amount(tolerated_failures, 'failures')}."
     )
 
 
 @nodes_group.command("address", cls=MutatingCommand)
 @_node_address_argument
-@click.option("--force", is_flag=True, help="Do not check that the node answers at the new address.")
+@click.option("--force", is_flag=True, help="Do not check that the node is reachable at the new address.")
 @cluster_option
 @pass_output
 def change_node_address(output: Output, node: tuple[int, str], force: bool, cluster: str) -> None:
-    """Change the address of a node that was moved. The node must run at the new address.
+    """Change the address of a node. The node must already be running at the new address.
 
     $ quiesce nodes address 2=10.0.0.9:7101
     """
@@ -461,18 +500,18 @@ def change_node_address(output: Output, node: tuple[int, str], force: bool, clus
 
 
 def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
-    """Check that a member answers at its new address. With a wrong address, the other nodes could not reach it.
+    """Check that a member responds at its new address, because a wrong address would cut it off from its peers.
 
     Raises:
-        MembershipChangeRefused: it does not answer there, or another node does.
+        MembershipChangeRefused: the address is unreachable, or belongs to a different node.
     """
     if all(member.node_id != node_id for member in client.admin.members().members):
-        # The cluster refuses the change, and names its nodes.
+        # Let the cluster reject the unknown id, because its error lists the valid ids.
         return
     try:
         status = client.admin.status(address, timeout=TIMEOUT_S)
     except QuiesceError:
-        detail = f"node {node_id} does not answer at {address}"
+        detail = f"node {node_id} is unreachable at {address}"
     else:
         if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
             return

@@ -1,4 +1,4 @@
-"""The command `quiesce nodes salvage`: creates a new cluster from a surviving node of a lost majority."""
+"""quiesce nodes salvage: creates a new cluster from one surviving node after the quorum is permanently lost."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from quiesce_node.offline.salvage import SalvageReport, Survivor
 
 _DIVERGED_WARNING = (
-    "\nWarning: this node has diverged. A backup found that its records differ from those of the majority. A new "
-    "cluster would serve these wrong records. Salvage another node, or restore the last snapshot."
+    "\nWarning: this node has diverged. A backup found that its records differ from the majority of replicas. A new "
+    "cluster would serve these incorrect records. Salvage another node, or restore the latest snapshot."
 )
 
 
 @click.command("salvage")
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@click.option("--data", type=DIRECTORY, help="New data directory for the node of the new cluster.")
+@click.option("--data", type=DIRECTORY, help="New directory to write the salvaged node's data to.")
 @click.option(
     "--address", metavar="HOST:PORT", help="Address of the node in the new cluster (default: the old address)."
 )
@@ -34,7 +34,7 @@ _DIVERGED_WARNING = (
 @click.option(
     "--node-id", type=click.IntRange(1), metavar="ID", help="Id of the node in the new cluster (default: the old id)."
 )
-@click.option("--dry-run", is_flag=True, help="Only print the end of the log in DIRECTORY.")
+@click.option("--dry-run", is_flag=True, help="Show the node's last log position, without creating a cluster.")
 @add_yes_option
 @pass_output
 def salvage_data(
@@ -46,21 +46,24 @@ def salvage_data(
     node_id: int | None,
     dry_run: bool,
 ) -> None:
-    """Create a new cluster after the loss of quorum. DIRECTORY is the data of a stopped node.
+    """Create a new cluster from one node after quorum is lost.
 
     $ quiesce nodes salvage node-1 --data salvaged
 
-    The new cluster has one node. It keeps the whole log, including entries that no majority had. Writes that never
-    reached this node are lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage
-    the one whose log has the greatest term and index. In a container, see docs/guide/kubernetes.md instead.
+    DIRECTORY is the data directory of a stopped node, and is not modified. The new single-node cluster keeps that
+    node's entire log, including uncommitted entries. Writes that never reached the node are lost.
+
+    If several nodes survived, run --dry-run on each, and salvage the one whose log has the highest term and index. If
+    the nodes run in containers, follow docs/guide/kubernetes.md instead.
     """
     from quiesce_node.data_directory import DataDirectory, require_identity
     from quiesce_node.offline.salvage import probe_peers, read_survivor
     from quiesce_node.offline.salvage import salvage_node as make_new_cluster
 
     if (data is None) != dry_run:
-        raise click.UsageError("Give --data with a new directory, or --dry-run.")
+        raise click.UsageError("Specify either --data with a new directory or --dry-run, but not both.")
     _validate_options(address, cluster_name)
+
     source = DataDirectory(directory.expanduser().absolute())
     # Check this first, to avoid creating a lock file in an unrelated directory.
     identity = require_identity(source.path)
@@ -72,6 +75,7 @@ def salvage_data(
             return
         if not (address or survivor.address):
             raise click.UsageError("--address is required, because this node was no longer a member.")
+
         # Other users of this machine must not read the records.
         os.umask(0o077)
         statuses = probe_peers(identity.cluster_id, survivor.peer_addresses)
@@ -79,7 +83,8 @@ def salvage_data(
         for node, status in statuses.items():
             output.print_message(_format_peer_status(identity.cluster_id, node, survivor.peer_addresses[node], status))
         output.print_message(_format_data_loss_warning(survivor))
-        output.confirm_change(lambda: "This creates a second lineage of the data.")
+        output.confirm_change(lambda: "This creates a second lineage: a new cluster whose data forks from the old one.")
+
         target = DataDirectory(data)
         target.lock()
         try:
@@ -110,7 +115,7 @@ def _validate_options(address: str | None, cluster_name: str | None) -> None:
 
 
 def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
-    """Return a summary, because the survivor itself has the entries of its log."""
+    """Return a summary for JSON output, without the log entries that `survivor` contains."""
     identity = survivor.identity
     last = survivor.last
     return {
@@ -129,27 +134,30 @@ def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
 def _format_survivor(survivor: Survivor, directory: Path) -> str:
     identity = survivor.identity
     last = survivor.last
-    removed = "\nThe node was removed from the cluster, and lacks all writes since then." if identity.removed else ""
-    return (
+    text = (
         f"{directory} is node {identity.node_id} of cluster {identity.lineage.name}. "
         f"Its log ends at term {last.term}, index {last.index}.\n"
-        f"Committed at least up to index {survivor.committed}. After it, the log has "
+        f"Committed at least up to index {survivor.committed}. After that index, the log contains "
         f"{format_amount(survivor.uncertain_commands, 'commands')} in "
         f"{format_amount(last.index - survivor.committed, 'entries')}. "
-        "It is unknown whether a majority had them."
-        f"{removed}{_DIVERGED_WARNING if survivor.diverged else ''}"
+        "It is unknown whether they were committed."
     )
+    if identity.removed:
+        text += "\nThe node was removed from the cluster, and is missing all writes since then."
+    if survivor.diverged:
+        text += _DIVERGED_WARNING
+    return text
 
 
 def _format_peer_status(cluster_id: str, node_id: int, address: str, status: NodeStatus | QuiesceError) -> str:
     if isinstance(status, QuiesceError):
-        return f"Node {node_id} at {address} does not answer: {status.fields.get('detail', status)}."
+        return f"Node {node_id} at {address} is unreachable: {status.fields.get('detail', status)}."
     if status.cluster_id != cluster_id:
         occupant = f"cluster {status.cluster_id}" if status.cluster_id else "a new node"
         return f"The address of node {node_id}, {address}, now belongs to {occupant}."
     return (
-        f"Node {node_id} at {address} answers, but has no leader. If it and this node are a majority, start this node "
-        f"instead. Then nothing is lost."
+        f"Node {node_id} at {address} is running, but has no leader. If it forms a majority with this node, start "
+        "this node instead of salvaging it, and no data will be lost."
     )
 
 
@@ -158,8 +166,8 @@ def _format_data_loss_warning(survivor: Survivor) -> str:
     lost = f"Nodes {others} may have had later writes" if others else "There was no other node"
     return (
         f"The new cluster keeps the whole log of this node. {lost}. Acknowledged writes that never reached this node "
-        f"are lost. Their number is unknown.\nThe new cluster has a new id. It refuses clients and nodes of the old "
-        f"cluster, {survivor.identity.cluster_id}."
+        "are lost, and there is no way to tell how many.\nThe new cluster has a new id, so it rejects clients and "
+        f"nodes of the old cluster, {survivor.identity.cluster_id}."
     )
 
 
@@ -170,8 +178,8 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
         "If the cluster uses TLS, add --certificates with the certificate directory of this node.\n"
-        "With systemd, move the directory to the place of the old one, and start the service instead.\n"
-        "Policies keep the snapshots of the old cluster for ever. To apply their rules to them, run later:\n"
+        "With systemd, replace the old data directory with this one, and start the service instead.\n"
+        "The old cluster's snapshots are kept indefinitely. To apply retention rules to them later, run:\n"
         f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
     )
     output.print_result(report, text, data=path, salvaged=_survivor_to_json(survivor))

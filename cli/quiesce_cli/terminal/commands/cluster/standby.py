@@ -1,4 +1,4 @@
-"""quiesce standby: moves the writes from a primary to its standby. `quiesce restore --standby` creates a standby."""
+"""quiesce standby: switchover and failover from a primary to its standby, which `restore --standby` creates."""
 
 from __future__ import annotations
 
@@ -22,20 +22,28 @@ def standby_group() -> None:
 
     $ quiesce standby promote --force
 
-    `quiesce init --from-kit FILE --standby` prepares a standby, and `quiesce status` shows its lag.
+    To set up a standby, use `quiesce init --from-kit FILE --standby`. To see its lag, run `quiesce status`.
     """
 
 
 @standby_group.command("expect", cls=MutatingCommand)
-@click.option("--count", type=click.IntRange(0), default=1, show_default=True, metavar="N", help="Number of standbys.")
+@click.option(
+    "--count",
+    type=click.IntRange(0),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Number of standbys that must report to the primary. Use 0 to disable the alarm.",
+)
 @coordinator_option
 @pass_output
 def expect_standbys(output: Output, count: int, coordinator: str) -> None:
-    """Make the primary raise an alarm if its standby is silent.
+    """Raise an alarm on the primary if a standby stops reporting.
 
     $ quiesce standby expect
 
-    The standby then reports through its repository, and needs the right to write there. `--count 0` ends this.
+    The standby reports its status through the repository that it follows, so it needs write access to that
+    repository. To disable the alarm, use `--count 0`.
     """
     connect_coordinator(coordinator).standby.expect(count)
     text = "The cluster expects no standby."
@@ -45,43 +53,84 @@ def expect_standbys(output: Output, count: int, coordinator: str) -> None:
 
 
 @standby_group.command("demote", cls=MutatingCommand)
-@click.option("--cancel", is_flag=True, help="Accept writes again, unless the standby was promoted.")
-@click.option("--force", is_flag=True, help="Skip the check. With --cancel: even if a standby may be promoted.")
-@click.option("--wait", "wait_ms", type=DURATION, default="1m", show_default=True, help="Maximum time for the check.")
+@click.option(
+    "--cancel",
+    is_flag=True,
+    help="Cancel the switchover and accept writes again, unless the standby was already promoted.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Do not check that the standby has caught up. With --cancel, resume writes even if a standby may have been "
+    "promoted.",
+)
+@click.option(
+    "--wait",
+    "wait_ms",
+    type=DURATION,
+    default="1m",
+    show_default=True,
+    help="How long to wait for the standby to catch up.",
+)
 @add_yes_option
 @coordinator_option
 @pass_output
 def demote_primary(output: Output, cancel: bool, force: bool, wait_ms: int, coordinator: str) -> None:
-    """Stop the writes on the primary, for a planned switchover.
+    """Stop writes on the primary for a planned switchover.
 
     $ quiesce standby demote
 
-    It first checks that the standby has caught up, while writes continue. Then it prints the command that promotes the
-    standby. Reads continue. A repetition prints the same token.
+    The command first checks that the standby has caught up. It then makes the primary read-only, and prints the
+    command and token for promoting the standby. Running it again prints the same token.
     """
     standby = connect_coordinator(coordinator).standby
     if cancel:
         if force:
-            output.confirm_change(lambda: "If a promoted standby still runs, two clusters will accept writes.")
-        output.print_result(standby.cancel_demotion(force=force).proto, "The cluster accepts writes.")
+            output.confirm_change(lambda: "If a promoted standby is still running, two clusters will accept writes.")
+        output.print_result(standby.cancel_demotion(force=force).proto, "The cluster now accepts writes.")
         return
-    output.confirm_change(lambda: "The cluster will refuse all writes until you promote a standby, or cancel.")
+
+    output.confirm_change(lambda: "All writes will be rejected until you promote a standby or cancel the switchover.")
     warnings: list[str] = []
     token = standby.demote(force=force, wait=wait_ms / 1000, on_warning=warnings.append)
     lines = [
         *(f"Warning: {warning}" for warning in warnings),
-        "The cluster refuses writes. Keep it running until this command has succeeded on the standby:",
+        "The cluster is now read-only. Keep it running until the following command succeeds on the standby:",
         f"  quiesce standby promote --after {token}",
     ]
     output.print_result({"token": token, "warnings": warnings}, "\n".join(lines))
 
 
 @standby_group.command("promote", cls=MutatingCommand)
-@click.option("--after", default="", metavar="TOKEN", help="Switchover: the token of `quiesce standby demote`.")
-@click.option("--force", is_flag=True, help="Failover: lose the writes that are in no readable repository.")
-@click.option("--without-catch-up", is_flag=True, help="With --force: also lose what the standby has not applied.")
-@click.option("--allow-obsolete", is_flag=True, help="With --force: even if another cluster has replaced the primary.")
-@click.option("--wait", "wait_ms", type=DURATION, default="1m", show_default=True, help="Maximum time to catch up.")
+@click.option(
+    "--after",
+    default="",
+    metavar="TOKEN",
+    help="Complete a planned switchover, using the token printed by `quiesce standby demote`.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Fail over without the primary. Writes that were not archived to a reachable repository are lost.",
+)
+@click.option(
+    "--without-catch-up",
+    is_flag=True,
+    help="Promote immediately, losing any archived writes that the standby has not applied yet. Requires --force.",
+)
+@click.option(
+    "--allow-obsolete",
+    is_flag=True,
+    help="Promote even if another cluster has already replaced the primary. Requires --force.",
+)
+@click.option(
+    "--wait",
+    "wait_ms",
+    type=DURATION,
+    default="1m",
+    show_default=True,
+    help="How long to wait for the standby to catch up.",
+)
 @add_yes_option
 @coordinator_option
 @pass_output
@@ -94,26 +143,28 @@ def promote_standby(
     wait_ms: int,
     coordinator: str,
 ) -> None:
-    """Make the standby accept writes.
+    """Promote the standby to primary, so that it accepts writes.
 
     $ quiesce standby promote --force
 
-    Before --force, stop the primary if you can: if it is only cut off, it continues to accept writes. After any
-    failure, repeat the command.
+    Before you use --force, stop the old primary if you can. If it is unreachable but still running, it will keep
+    accepting writes. If the command fails, run it again.
     """
     if force == bool(after):
-        raise click.UsageError("Give either --after with a token, or --force.")
+        raise click.UsageError("Specify either --after TOKEN for a planned switchover, or --force for a failover.")
     if (without_catch_up or allow_obsolete) and not force:
-        raise click.UsageError("--without-catch-up and --allow-obsolete need --force.")
+        raise click.UsageError("--without-catch-up and --allow-obsolete require --force.")
+
     promote = partial(connect_coordinator(coordinator).standby.promote, force=force, allow_obsolete=allow_obsolete)
     if force:
         output.confirm_change(lambda: _describe_loss(promote(dry_run=True).proto))
     result = promote(after, without_catch_up=without_catch_up, wait=wait_ms / 1000).proto
-    lines = [f"The cluster accepts writes. It has those of the old primary up to {_format_reached(result)}."]
+
+    lines = [f"Promoted. The data includes the old primary's writes up to {_format_reached(result)}."]
     lines += (f"Warning: {warning}" for warning in result.warnings)
     if result.paused_policies and not result.replication.source.staging:
         commands = (shlex.join(["quiesce", "policies", "update", name, "--resume"]) for name in result.paused_policies)
-        lines.append(f"New writes have no backup until you resume the policies: {' && '.join(commands)}")
+        lines.append(f"New writes are not backed up until you resume the policies: {' && '.join(commands)}")
     output.print_result(result, "\n".join(lines))
 
 
@@ -123,8 +174,11 @@ def _format_reached(result: PromoteResponse) -> str:
 
 
 def _describe_loss(plan: PromoteResponse) -> str:
+    """Return the confirmation prompt for a failover, or an empty string if the cluster is not a standby."""
     if plan.replication.role != CLUSTER_ROLE_STANDBY:
         return ""
     effect = "Production is not affected" if plan.replication.source.staging else "Later writes may be lost"
-    summary = f"The standby has reached {_format_reached(plan)}, and will stop following for good. {effect}."
+    summary = (
+        f"The standby has reached {_format_reached(plan)}, and will permanently stop following the primary. {effect}."
+    )
     return "\n".join([summary, *(f"Warning: {warning}" for warning in plan.warnings)])

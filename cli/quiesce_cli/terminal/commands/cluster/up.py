@@ -1,11 +1,11 @@
 """quiesce up: runs a whole cluster on one machine.
 
-`cluster.json` in the directory describes the cluster. `node-<id>/` contains the data of a node, `certs/` the
-certificates, `logs/` the output of the processes, and `repository/` the snapshots, unless they go to another
-repository. `quiesce restore` creates the same directory.
+In the cluster directory, `cluster.json` stores the layout: the addresses and repositories. `node-<id>/` contains a
+node's data, `certs/` the certificates, and `logs/` the daemons' output. `repository/` is the default location for
+snapshots. `quiesce restore --data` creates a directory with the same structure.
 
-The command also creates an administrator, and puts its token into a context. So all other commands and programs of this
-user can use the cluster at once.
+The command also creates an administrator and saves a token in a context, so that the user's other commands and
+applications can use the cluster immediately.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from quiesce_node.offline.cluster_layout import (
 
 _CERTIFICATES_DIRECTORY = "certs"
 _ADMIN_USER = "admin"
-# They are renewed at each start.
+# The certificates are renewed on every start.
 _CERTIFICATE_DAYS = 825
 _DEFAULT_PORT = 7100
 
@@ -66,7 +66,7 @@ _DEFAULT_PORT = 7100
     metavar="DIR",
     default="quiesce-data",
     show_default=True,
-    help="Directory of the cluster. An existing cluster is started again.",
+    help="Data directory. If it already contains a cluster, that cluster is started.",
 )
 @count_option("--nodes", type=click.IntRange(1, 7), default=3, help="Number of nodes in a new cluster.")
 @click.option(
@@ -75,27 +75,30 @@ _DEFAULT_PORT = 7100
     metavar="PORT",
     default=7100,
     show_default=True,
-    help="Port of the coordinator. The nodes use the next ports, and 10,000 more for each other.",
+    help="Coordinator port for a new cluster. Nodes listen on PORT+1, PORT+2 and so on, and use their own port plus "
+    "10000 for peer traffic.",
 )
 @click.option(
     "--repository",
     type=NEW_REPOSITORY,
     metavar="ADDRESS",
-    help="Repository for snapshots (default: the last one, or one in the directory of the cluster).",
+    help="Repository to store snapshots in (default: the previously used repository, or DIR/repository).",
 )
 @click.option(
     "--repositories",
     metavar="LIST",
-    help="Other repositories: NAME=ADDRESS,… They stay until the option is used again.",
+    help="Additional repositories, as NAME=ADDRESS,… The list is saved for later starts.",
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
     "--metrics-port",
     type=click.IntRange(1, 65_525),
     metavar="PORT",
-    help="Port of the coordinator's Prometheus metrics. The nodes use the next ports (default: no metrics).",
+    help="Serve Prometheus metrics. The coordinator uses PORT, and the nodes use PORT+1, PORT+2 and so on.",
 )
-@click.option("--insecure", is_flag=True, help="No TLS and no users: everybody who reaches the ports has all rights.")
+@click.option(
+    "--insecure", is_flag=True, help="Disable TLS and authentication. Anyone who can reach the ports gets full access."
+)
 @click.pass_context
 def start_local_cluster(
     ctx: click.Context,
@@ -117,6 +120,7 @@ def start_local_cluster(
     output = ctx.find_object(Output) or Output()
     # Other users of this machine must not read the records.
     os.umask(0o077)
+
     existing_layout = read_layout(data)
     layout = existing_layout or build_layout(
         data, host=host, first_port=first_port, nodes=nodes, repository=repository or ""
@@ -127,6 +131,7 @@ def start_local_cluster(
         layout = msgspec.structs.replace(layout, repository=repository)
     if repositories is not None:
         layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
+
     if not data.exists():
         # If a port is in use, the command must not create the directory.
         check_addresses_free(layout, metrics_port)
@@ -143,8 +148,8 @@ def start_local_cluster(
 
 
 def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
-    """Create the authority of a cluster, if it has none, and new certificates for all daemons. Return the directory."""
-    # Imported here, because a node that waits for a restore imports this module, and should start quickly.
+    """Issue new certificates for all daemons, creating the certificate authority if needed. Return `directory`."""
+    # Imported here because a node that awaits a restore imports this module, and should start quickly.
     from quiesce_core.server.certificates import create_authority, issue_certificate
 
     if not (directory / AUTHORITY).exists():
@@ -152,27 +157,30 @@ def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
     addresses = {f"node-{node_id}": address for node_id, address in layout.members.items()}
     addresses[COORDINATOR] = layout.coordinator
     for name, address in addresses.items():
-        hosts = list_listener_hosts(split_address(to_client_address(address))[0])
+        listen_host, _ = split_address(to_client_address(address))
+        hosts = list_listener_hosts(listen_host)
         issue_certificate(directory, name, directory / name, days=_CERTIFICATE_DAYS, hosts=hosts)
-    # This command also calls the nodes.
+    # This process also connects to the nodes, so it borrows the coordinator's certificate.
     use_certificates(directory / COORDINATOR)
     return directory
 
 
 def _check_options_match_layout(ctx: click.Context, layout: ClusterLayout) -> None:
-    """Refuse options that contradict the cluster in the directory."""
+    """Reject --nodes, --first-port or --host if the value differs from the existing cluster's layout."""
     explicit_options = {name for name in ctx.params if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
     host, port = split_address(layout.coordinator)
-    contradictions = {
+    fixed_settings = {
         "nodes": (ctx.params["nodes"], len(layout.members)),
         "first_port": (ctx.params["first_port"], port),
         "host": (ctx.params["host"].strip("[]"), host),
     }
-    for name, (requested, actual) in contradictions.items():
+    for name, (requested, actual) in fixed_settings.items():
         if name in explicit_options and requested != actual:
             option = f"--{name.replace('_', '-')}"
             detail = (
-                f"{option} {requested} contradicts the cluster in this directory, which has {actual}. Omit the option"
+                f"the cluster in {ctx.params['data']} was created with {option} {actual}, which cannot be changed. "
+                f"Omit {option} to start it. To use {option} {requested}, pass it to `quiesce restore` or "
+                "`quiesce up` with a new --data directory"
             )
             raise InvalidConfiguration(detail=detail)
 
@@ -186,6 +194,10 @@ async def _run_cluster(
     *,
     is_new: bool,
 ) -> None:
+    """Run the daemons until they stop or a signal arrives, and print the welcome message once they are ready.
+
+    `children` maps each process name to its command line.
+    """
     processes = Supervisor(children, directory / "logs", output.print_message)
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
@@ -205,7 +217,7 @@ async def _run_cluster(
 
 def _stop_processes(output: Output, processes: Supervisor) -> None:
     processes.stop()
-    # This fails if the reader of the output has ended.
+    # Print only after stopping, because printing fails if the output pipe is closed.
     output.print_message("Stopping. Press Ctrl-C again to force.")
 
 
@@ -225,6 +237,7 @@ async def _announce_when_ready(
     *,
     is_new: bool,
 ) -> None:
+    """Wait for the cluster to start, save its context, and print how to use it. On failure, stop all daemons."""
     try:
         leader = await wait_until_ready(layout)
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
@@ -249,25 +262,29 @@ async def _announce_when_ready(
 
 
 async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
-    """Put the addresses, and the token of an administrator, into the user's context for this cluster.
+    """Save the cluster's addresses in a context, along with an admin token if the cluster uses TLS.
 
-    Return the name of the context. If the administrator is new, also return its name and password.
+    The context's previous token is reused if the cluster still lists it. Otherwise a new token is created, and an
+    admin user too if needed. The result contains the key `context`, plus `user` and `password` for a new user.
     """
-    port = split_address(layout.coordinator)[1]
+    _, port = split_address(layout.coordinator)
     nodes = ",".join(layout.members.values())
     name = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}"
     contexts = read_contexts()
     previous = contexts.contexts.get(name)
     access = {"context": name}
     context = ClusterContext(nodes, layout.coordinator, cluster_id)
+
     if certificates is not None:
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
             users = to_protos(await client.users.list())
             token = previous.token if previous is not None else ""
             token_ids = tuple(info.id for user in users if not user.locked for info in user.tokens)
-            if not hash_token(token).startswith(token_ids):
-                # The users of a restored cluster may all lack passwords. This grants nothing new: whoever runs this
-                # command has the key of the certificate authority, and so all rights.
+            # A token's id is a prefix of its hash.
+            is_known_token = hash_token(token).startswith(token_ids)
+            if not is_known_token:
+                # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
+                # because the caller already holds the certificate authority's key, which grants all rights.
                 admin_name = _choose_admin_name(users)
                 if all(user.name != admin_name for user in users):
                     access |= {"user": admin_name, "password": secrets.token_urlsafe(12)}
@@ -275,6 +292,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
                 description = f"quiesce up, {get_os_user_name()}"
                 token = (await client.users.create_token(admin_name, description=description)).token
         context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
+
     if context != previous:
         contexts.contexts[name] = context
         write_contexts(contexts)
@@ -293,22 +311,29 @@ def _choose_admin_name(users: Sequence[User]) -> str:
 
 
 def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
+    """Format the startup message: the addresses, a new administrator's password, and commands to try next.
+
+    `access` contains the name of the saved `context`, plus `user` and `password` if an administrator was created.
+    """
     lines = ["", f"Cluster {layout.cluster_name} is ready. Node {leader} is the leader."]
     lines += [f"  node {node_id}       {address}" for node_id, address in layout.members.items()]
     lines += [f"  coordinator  {layout.coordinator}", f"  snapshots    {layout.repository}"]
     lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
     if "password" in access:
-        lines += [f"The password of its administrator `{access['user']}`, shown only now: {access['password']}", ""]
+        lines += [f"Password for administrator `{access['user']}` (shown only once): {access['password']}", ""]
+
     lines.append("Next, in another terminal:")
-    # This applies to one terminal. The current context may be another cluster, and others may be using it.
-    if _resolve_current_addresses("cluster") != (nodes := ",".join(layout.members.values())):
+    # Suggest environment variables instead of switching the current context, which other terminals may be using.
+    nodes = ",".join(layout.members.values())
+    if _resolve_current_addresses("cluster") != nodes:
         lines.append(f"  export QUIESCE_CLUSTER={nodes}")
     if _resolve_current_addresses("coordinator") != layout.coordinator:
         lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
+
     commands = ["nodes", "import examples/world-3.2.49.json.gz --database world" if is_new else "databases"]
     if len(layout.members) > 1:
         commands.append("backup")
-    # After a trial restore, the context of the original cluster may have the same addresses, but other credentials.
+    # After a test restore, the original cluster's context may have the same addresses but different credentials.
     default_context = find_context_by_address(",".join(layout.addresses))
     is_shadowed = default_context is not None and default_context[0] != access["context"]
     option = f" --context {access['context']}" if is_shadowed else ""
@@ -323,7 +348,7 @@ def _resolve_current_addresses(option_name: str) -> str:
 
 
 def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None) -> None:
-    """Check that all addresses are free and different, with those for metrics.
+    """Check that all client, peer and metrics addresses are available and distinct.
 
     Raises:
         AddressInUse: an address is in use, or does not belong to this machine.
@@ -337,16 +362,17 @@ def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None)
 
 
 def build_metrics_address(layout: ClusterLayout, metrics_port: int, node_id: int) -> str:
-    """Return where a node serves its metrics; number 0: the coordinator."""
+    """Return the metrics address of a node, or of the coordinator if `node_id` is 0."""
     return join_address(split_address(layout.coordinator)[0], metrics_port + node_id)
 
 
 READY_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.2
+_POLL_TIMEOUT_S = 2.0
 
 
 async def wait_until_ready(layout: ClusterLayout) -> int:
-    """Wait until the coordinator answers and every remaining node serves. Return the leader's id.
+    """Wait until the coordinator and all nodes that can start are ready. Return the leader's id.
 
     Raises:
         PeersUnreachable: this took longer than READY_TIMEOUT_S.
@@ -361,7 +387,8 @@ async def wait_until_ready(layout: ClusterLayout) -> int:
 
 
 async def _wait_for_nodes(layout: ClusterLayout) -> int:
-    async with _connect_nodes(layout, _POLL_INTERVAL_S * 10) as client:
+    """Poll until there is a leader and all nodes are ready, except removed or damaged ones. Return the leader's id."""
+    async with _connect_nodes(layout, _POLL_TIMEOUT_S) as client:
         while True:
             with contextlib.suppress(QuiesceError):
                 statuses = to_status_protos(await client.admin.statuses())
@@ -379,22 +406,21 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
                     for member, status in statuses
                     if is_error(status, reasons.awaiting_replacement, reasons.node_repairing)
                 }
-                if leaders and layout.members.keys() - {*removed_ids, *lost_ids} <= serving.keys():
+                expected_ids = layout.members.keys() - {*removed_ids, *lost_ids}
+                if leaders and expected_ids <= serving.keys():
                     return leaders[0]
             await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def _is_node_ready(status: NodeStatus) -> bool:
-    # A replica may start drained, under a lease from before the restart. It is ready, because the lease will end.
-    # A diverged replica is drained until its repair, which needs the running cluster.
+    # A drained replica counts as ready. Either a lease from before the restart will expire, or the replica has
+    # diverged and needs the running cluster for its repair.
     is_drained = status.HasField("lease") or status.serving == ServingState.SERVING_STATE_DRAINED
     return status.serving == ServingState.SERVING_STATE_SERVING or is_drained
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
-    async with AsyncCoordinator(
-        layout.coordinator, timeout=_POLL_INTERVAL_S * 10, **get_daemon_credentials()
-    ) as coordinator:
+    async with AsyncCoordinator(layout.coordinator, timeout=_POLL_TIMEOUT_S, **get_daemon_credentials()) as coordinator:
         while True:
             with contextlib.suppress(QuiesceError):
                 await coordinator.backups.list(limit=1)
@@ -405,11 +431,12 @@ async def _wait_for_coordinator(layout: ClusterLayout) -> None:
 def build_daemon_commands(
     directory: Path, layout: ClusterLayout, metrics_port: int | None = None, certificates: Path | None = None
 ) -> dict[str, list[str]]:
-    """Return the command line of each process by its name. Metrics use `metrics_port` and the next ports."""
+    """Return the command line of each daemon, by process name. Without `certificates`, the daemons run without TLS."""
 
     def build_shared_arguments(name: str, port_offset: int) -> list[str]:
         metrics = ["--metrics", build_metrics_address(layout, metrics_port, port_offset)] if metrics_port else []
-        return [*metrics, *(["--certificates", str(certificates / name)] if certificates else ["--insecure"])]
+        security = ["--certificates", str(certificates / name)] if certificates else ["--insecure"]
+        return [*metrics, *security]
 
     members = ",".join(f"{node_id}={address}" for node_id, address in layout.members.items())
     children = {}
@@ -422,16 +449,18 @@ def build_daemon_commands(
             "node",
             *node_arguments,
             *cluster_arguments,
-            # The nodes share a disk, and often live for minutes.
+            # Keep the ballast file (reserved disk space) small: the nodes share one disk and are often short-lived.
             *("--disk-ballast", "16MiB"),
             *build_shared_arguments(name, node_id),
         ]
+
+    named_repositories = ",".join(f"{name}={address}" for name, address in layout.repositories.items())
     cluster_addresses = ",".join(layout.members.values())
     children[COORDINATOR] = [
         *QUIESCE_COMMAND,
         "coordinator",
         *("--listen", layout.coordinator, "--cluster", cluster_addresses, "--repository", layout.repository),
-        *(["--repositories", ",".join(map("=".join, layout.repositories.items()))] if layout.repositories else []),
+        *(["--repositories", named_repositories] if named_repositories else []),
         *("--spool-directory", str(directory / "spool")),
         *build_shared_arguments(COORDINATOR, 0),
     ]

@@ -1,4 +1,4 @@
-"""quiesce web."""
+"""quiesce web: runs the web server for the status page and the OrientDB-compatible HTTP API."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.option(
     "--listen", default="127.0.0.1:2480", show_default=True, metavar="HOST:PORT", help="Address to listen on."
 )
-@click.option("--grpc", metavar="HOST:PORT", help="Also serve SQL for gRPC clients at this address.")
+@click.option("--grpc", metavar="HOST:PORT", help="Also accept SQL queries over gRPC on this address.")
 @click.option(
     "--studio",
     type=EXISTING_FILE,
     metavar="FILE",
-    help="Archive of OrientDB Studio, to be served at /studio/index.html.",
+    help="Serve OrientDB Studio from this archive file at /studio/index.html.",
 )
 @click.option(
     "--name",
     "names",
     multiple=True,
     metavar="HOST",
-    help="Host name that browsers may use for this server, besides localhost and IP addresses. Repeatable.",
+    help="Host name that browsers may use to reach this server, besides localhost and IP addresses. Can be repeated.",
 )
 @click.option(
     "--certificate",
     type=EXISTING_FILE,
     metavar="FILE",
-    help="Certificate of this server, for HTTPS. It needs --key too.",
+    help="TLS certificate for serving HTTPS. Requires --key.",
 )
-@click.option("--key", type=EXISTING_FILE, metavar="FILE", help="Private key of the certificate.")
+@click.option("--key", type=EXISTING_FILE, metavar="FILE", help="Private key for the TLS certificate.")
 @click.option(
     "--insecure",
     is_flag=True,
@@ -60,27 +60,30 @@ def run_web_server(
     cluster: str,
     coordinator: str,
 ) -> None:
-    """Serve a status page and OrientDB's HTTP interface for a cluster. Ctrl-C stops it.
+    """Serve a status page and an OrientDB-compatible HTTP API. Press Ctrl-C to stop.
 
     $ quiesce web
 
-    The status page shows nodes, backups and data. HTTP clients of OrientDB, and OrientDB Studio, work on the cluster.
-    All of them log in with the name and the password of a user.
+    The status page shows the cluster's nodes, backups and data. The API lets you use OrientDB Studio and other OrientDB
+    HTTP clients with the cluster. Log in with the name and password of a cluster user.
     """
     from quiesce.addresses import parse_address
     from quiesce_cli.web.server import create_https_context, serve_web
     from quiesce_core.daemon.process import configure_logs
 
     if (certificate is None) is not (key is None):
-        raise click.UsageError("--certificate and --key belong together.")
+        raise click.UsageError("--certificate and --key must be used together.")
     address = parse_address("--listen", listen)
-    grpc = grpc and parse_address("--grpc", grpc)
+    grpc = parse_address("--grpc", grpc) if grpc else ""
     https = None if certificate is None or key is None else create_https_context(certificate, key)
     if https is None and not insecure and not (is_loopback(address) and is_loopback(grpc or address)):
         raise click.UsageError(
-            "Other machines would get records and passwords in plain text. Add --certificate and --key, or --insecure."
+            "Refusing to serve remote clients without HTTPS, because records and passwords would be sent in plain "
+            "text. Add --certificate and --key, or --insecure."
         )
-    url = f"{'https' if https else 'http'}://{address}/"
+
+    scheme = "https" if https else "http"
+    url = f"{scheme}://{address}/"
     lines = [f"OrientDB's HTTP interface is at {url}", "Open this address in a browser for the status page."]
     if grpc:
         lines.append(f"SQL for gRPC clients is at {grpc}")
@@ -88,14 +91,14 @@ def run_web_server(
         lines.append(f"OrientDB Studio is at {url}studio/")
     get_source = click.get_current_context().get_parameter_source
     if get_source("cluster") is not ParameterSource.DEFAULT and get_source("coordinator") is ParameterSource.DEFAULT:
-        # The context may belong to another cluster, whose backups the page would show.
+        # Ignore the context's coordinator: it may belong to another cluster, whose backups the page would then show.
         coordinator = ""
         lines.append("Without --coordinator, the status page shows no backups.")
 
     def announce_ready() -> None:
         output.print_result({"address": address, "studio": studio is not None}, "\n".join(lines))
 
-    # Limits the lines about refused gRPC calls, which anyone can cause.
+    # This limits the log lines about rejected gRPC calls, which any caller can trigger.
     configure_logs(log_format="console", level="warning")
     asyncio.run(
         serve_web(
@@ -106,7 +109,7 @@ def run_web_server(
             names=frozenset(names),
             studio=studio,
             https=https,
-            grpc=grpc or "",
+            grpc=grpc,
             certificate=None if certificate is None or key is None else (key.read_bytes(), certificate.read_bytes()),
             ready=announce_ready,
         )

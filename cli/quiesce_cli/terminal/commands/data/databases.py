@@ -1,4 +1,4 @@
-"""quiesce databases."""
+"""quiesce databases: lists, creates, shows and drops the databases of a cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from quiesce_cli.terminal.output import Column, Output, pass_output
 @cluster_option
 @click.pass_context
 def databases_group(ctx: click.Context, cluster: str) -> None:
-    """List, create, show, watch and drop databases. Without a subcommand: list.
+    """List, create, show, watch and drop databases. Lists the databases by default.
 
     $ quiesce databases
     """
@@ -34,7 +34,7 @@ databases_group.add_command(diff_export_files)
 
 
 @databases_group.command(name="list")
-@click.option("--all", "everything", is_flag=True, help="Include databases that are being imported, and internal ones.")
+@click.option("--all", "everything", is_flag=True, help="Include internal databases and databases being imported.")
 @cluster_option
 @pass_output
 def list_databases(output: Output, everything: bool, cluster: str) -> None:
@@ -55,7 +55,7 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
 
 
 def _is_readable(database: Database) -> bool:
-    # A user who may not read the database gets no names of record clusters, and no definitions.
+    # The server omits record cluster names and definitions if the user cannot read the database.
     return all(cluster.name for cluster in database.clusters)
 
 
@@ -82,7 +82,7 @@ def create_database(output: Output, name: str, cluster: str) -> None:
 @cluster_option
 @pass_output
 def drop_database(output: Output, name: str, cluster: str) -> None:
-    """Delete a database with its records.
+    """Delete a database and all of its records.
 
     $ quiesce databases drop shop
     """
@@ -93,7 +93,7 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
 
 
 def describe_database_loss(database: Database) -> str:
-    """Return what is lost if a database is dropped, for `Output.confirm_change`."""
+    """Return the confirmation prompt for dropping a database."""
     records = format_amount(_count_records(database), "records")
     classes = format_amount(len(database.classes), "classes")
     return f"This deletes database `{database.name}` with {records} in {classes}."
@@ -106,25 +106,27 @@ def describe_database_loss(database: Database) -> str:
 @cluster_option
 @pass_output
 def discard_import(output: Output, name: str, cluster: str) -> None:
-    """Delete the remains of an interrupted import.
+    """Delete the partial data left by an interrupted import.
 
     $ quiesce databases discard-import shop
     """
     client = connect_cluster(cluster)
     database = client.raw.get_definition(name)
-    is_whole = database.state == DatabaseState.DATABASE_STATE_IMPORTING
-    unfinished = [record_cluster for record_cluster in database.clusters if is_whole or record_cluster.importing]
-    if not is_whole and not unfinished:
+    # An import either creates a new database, or merges record clusters into an existing one.
+    is_new_database = database.state == DatabaseState.DATABASE_STATE_IMPORTING
+    unfinished = [record_cluster for record_cluster in database.clusters if is_new_database or record_cluster.importing]
+    if not is_new_database and not unfinished:
         raise reasons.database_not_importing(database=name)
+
     records = format_amount(sum(record_cluster.records for record_cluster in unfinished), "records")
     output.confirm_change(lambda: f"This deletes {records} of an unfinished import into `{name}`.")
-    if is_whole:
+    if is_new_database:
         client.drop_database(name)
     else:
         client.raw.alter_schema(
             name, [SchemaChange(discard_cluster=record_cluster.name) for record_cluster in unfinished]
         )
-    output.print_result({"name": name, "clusters": unfinished}, f"Remains of the import into `{name}` deleted.")
+    output.print_result({"name": name, "clusters": unfinished}, f"Unfinished import into `{name}` discarded.")
 
 
 @databases_group.command("show")
@@ -132,7 +134,7 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
 @cluster_option
 @pass_output
 def show_database(output: Output, name: str, cluster: str) -> None:
-    """Show the clusters, classes and indexes of a database.
+    """Show a database's record clusters, classes and indexes.
 
     $ quiesce databases show shop
     """
@@ -149,7 +151,8 @@ def _format_database(database: Database) -> str:
     lines += ["", "Classes"]
     for definition in database.classes:
         extends_clause = f" extends {', '.join(definition.super_classes)}" if definition.super_classes else ""
-        lines.append(f"  {definition.name}{extends_clause}{' (abstract)' if definition.abstract else ''}")
+        abstract_label = " (abstract)" if definition.abstract else ""
+        lines.append(f"  {definition.name}{extends_clause}{abstract_label}")
         lines += [f"    {prop.name}: {prop.type}" for prop in definition.properties]
     lines += ["", "Indexes"]
     for index in database.indexes:

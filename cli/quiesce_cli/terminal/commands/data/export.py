@@ -1,4 +1,4 @@
-"""quiesce export."""
+"""quiesce export: writes a database, from the running cluster or a backup, as OrientDB JSON or as Parquet."""
 
 from __future__ import annotations
 
@@ -51,18 +51,23 @@ Report = TypeVar("Report")
 @click.argument("file", required=False, default="", shell_complete=complete_files)
 @click.option(
     "--format", "file_format", type=click.Choice(["json", "parquet"]), default="json",
-    help="OrientDB's JSON (default), or Parquet.",
+    help="Export format: OrientDB JSON (the default) or Parquet.",
 )  # fmt: skip
-@click.option("--only", metavar="SECTIONS", help=f"Export only these of {', '.join(_SECTIONS)}.")
-@click.option("--without", metavar="SECTIONS", help="Export all sections except these.")
+@click.option(
+    "--only", metavar="SECTIONS", help=f"Export only the listed sections. Valid sections: {', '.join(_SECTIONS)}."
+)
+@click.option("--without", metavar="SECTIONS", help="Skip the listed sections. See --only for the section names.")
 @add_option_flags(ExportOptions)
 @click.option(
     "--admin-password-file", type=click.File(), cls=AdvancedOption, metavar="FILE",
-    help="With --security: if the database has no users, add the user `admin` with the password in this file.",
+    help="If the database has no users, add an `admin` user to the export, with the password from this file. "
+    "Only used with --security.",
 )  # fmt: skip
-@click.option("--plain", is_flag=True, help="Do not compress.")
+@click.option("--plain", is_flag=True, help="Write uncompressed JSON instead of gzip.")
 @click.option("--overwrite", is_flag=True, help="Replace an existing export.")
-@click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`.")
+@click.option(
+    "--snapshot", metavar="ID", help="Export from this snapshot (an id or `latest`) instead of the live data."
+)
 @add_point_options
 @add_source_options
 @cluster_option
@@ -85,28 +90,37 @@ def run_export(
 
     $ quiesce export shop shop.json.gz
 
-    The export has the database NAME as it was at one moment. Writes continue. FILE is NAME.json.gz by default, and `-`
-    is standard output. For Parquet, FILE is a directory or a bucket's address.
+    The export is a consistent copy of the database NAME, and does not block writes. FILE defaults to NAME.json.gz. Use
+    `-` to write to standard output. For Parquet, FILE must be a directory or a bucket URL.
     """
     exported = _ExportedDatabase(name, cluster, source.select_optional(snapshot, *targets))
     options = build_export_options(**flag_values)
     if file_format == "json":
         if file.lower().endswith(".parquet"):
-            raise click.UsageError(f"{file} would contain JSON. Add --format parquet, or choose another name.")
+            raise click.UsageError(
+                f"{file} ends in .parquet, but would contain JSON. Add --format parquet, or choose another name."
+            )
         if is_bucket_address(file):
-            raise click.UsageError("Only Parquet is written to a bucket. Add --format parquet, or name a file.")
+            raise click.UsageError(
+                "Only Parquet exports can be written to a bucket. Add --format parquet, or specify a local file."
+            )
         _export_json(output, exported, file, options, gzip=not plain, overwrite=overwrite)
         return
-    if plain or replace(options, include_classes=None, exclude_classes=frozenset()) != ExportOptions():
-        raise click.UsageError("Only --include-class and --exclude-class change the content of a Parquet export.")
+
+    options_without_class_filters = replace(options, include_classes=None, exclude_classes=frozenset())
+    if plain or options_without_class_filters != ExportOptions():
+        raise click.UsageError(
+            "Some of these options only apply to JSON exports. "
+            "To filter a Parquet export, use --include-class or --exclude-class."
+        )
     if file in ("", "-"):
-        raise click.UsageError("Parquet needs a directory, or an address such as s3://BUCKET/PREFIX.")
+        raise click.UsageError("A Parquet export requires a directory, or an address such as s3://BUCKET/PREFIX.")
     _export_parquet(output, exported, file, options, overwrite=overwrite)
 
 
 @dataclass(frozen=True, slots=True)
 class _ExportedDatabase:
-    """The database to export: in the cluster, or at the recovery point `past`."""
+    """The database to export. It is read from the recovery point `past`, or from the live cluster if that is None."""
 
     database: str
     cluster: str
@@ -137,6 +151,10 @@ def export_with_defaults(output: Output, cluster: str, database: str, file: Path
 def _export_json(
     output: Output, source: _ExportedDatabase, file: str, options: ExportOptions, *, gzip: bool, overwrite: bool
 ) -> None:
+    """Export a database in OrientDB's JSON format, and print the progress and a report.
+
+    An empty `file` selects the default file name. `-` selects standard output, and messages then go to standard error.
+    """
     target: Path | int = build_export_path(file, source.database, gzip=gzip)
     if file == "-":
         if sys.stdout is None:
@@ -144,10 +162,13 @@ def _export_json(
         target = sys.stdout.fileno()
         file = "standard output"
         if gzip and os.isatty(target):
-            raise click.UsageError("Compressed data is not written to a terminal. Use --plain, or redirect the output.")
+            raise click.UsageError(
+                "Refusing to write compressed data to a terminal. Use --plain, or redirect the output."
+            )
         output = output.redirect_to_stderr()
     for ignored_option in options.without_effect:
         output.print_message(f"No effect: {ignored_option}.")
+
     with ExitStack() as stack:
         printer = ExportProgressPrinter(output, stack, file or str(target), options)
 
@@ -167,6 +188,7 @@ def _export_json(
 def _export_parquet(
     output: Output, source: _ExportedDatabase, address: str, options: ExportOptions, *, overwrite: bool
 ) -> None:
+    """Export a database as Parquet datasets to the directory or bucket at `address`, and print a summary."""
     require_pyarrow()
     destination = ExportDestination(parse_repository_address(address), overwrite=overwrite)
     with ExitStack() as stack:
@@ -185,6 +207,7 @@ def _export_parquet(
             )
 
         if opened:
+            # Read only the record clusters of the exported classes from the backup.
             schema = Schema(opened.database.definition)
             datasets = select_datasets(schema, options.include_classes, options.exclude_classes)
             cluster_ids = {cluster_id for dataset in datasets for cluster_id in dataset.cluster_ids}
@@ -193,10 +216,11 @@ def _export_parquet(
             )
         else:
             manifest = run_coroutine(source.export_from_cluster(export))
+
     summary = (
         f"{format_amount(manifest.records, 'records')} as of log index {manifest.index}, "
         f"{format_size(manifest.bytes)}, in {format_amount(len(manifest.datasets), 'datasets')} "
-        f"below {destination.location}"
+        f"under {destination.location}"
     )
     notes = (f"Note: {note}." for dataset in manifest.datasets for note in _list_dataset_notes(dataset))
     text = "\n".join(map(escape_to_single_line, (summary, *notes)))
@@ -204,18 +228,19 @@ def _export_parquet(
 
 
 def _list_dataset_notes(dataset: DatasetReport) -> Iterator[str]:
-    """Yield what a reader of the files would not expect."""
+    """Yield a message for each way in which the Parquet files deviate from the class's schema."""
     name = dataset.class_name
     if name not in (None, dataset.directory):
         yield f"class `{name}` is in the directory {dataset.directory}"
     for property_name, column in dataset.renamed_columns.items():
         yield f"property `{name}.{property_name}` is in the column `{column}`"
     for property_name, count in dataset.unfit_values.items():
-        yield f"`_json` has {format_amount(count, 'values')} of `{name}.{property_name}` that did not fit the column"
+        yield f"`_json` holds {format_amount(count, 'values')} of `{name}.{property_name}` that did not fit the column"
     if count := dataset.properties_without_column:
-        yield f"class `{name}` has too many properties for columns, so `_json` has {count:,} of them"
+        yield f"class `{name}` has too many properties to give each a column, so `_json` holds {count:,} of them"
     if count := dataset.invalid_documents:
-        yield f"{dataset.directory} has {format_amount(count, 'documents')} with invalid JSON, as base64 in `_json`"
+        documents = format_amount(count, "documents")
+        yield f"{dataset.directory} contains {documents} with invalid JSON, stored as base64 in `_json`"
 
 
 def build_export_options(
@@ -226,20 +251,21 @@ def build_export_options(
     admin_password_file: IO[str] | None = None,
     **flags: Any,
 ) -> ExportOptions:
-    """Return the export options of a command line. Flags override options in OrientDB's syntax.
+    """Build the export options from the command line. Flags take precedence over `options`, in OrientDB's syntax.
 
     Raises:
         InvalidOption: an option is unknown, or its value is invalid.
     """
     export_options = apply_flags(parse_export_options(options), flags)
-    sections: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
     if only is not None:
-        sections = dict.fromkeys(SECTIONS, False) | dict.fromkeys(_parse_sections("--only", only), True)
+        selected_sections = _parse_sections("--only", only)
+        overrides = {section: section in selected_sections for section in SECTIONS}
     if without is not None:
-        sections |= dict.fromkeys(_parse_sections("--without", without), False)
+        overrides |= dict.fromkeys(_parse_sections("--without", without), False)
     if admin_password_file:
-        sections["admin_password"] = admin_password_file.read().rstrip("\r\n")
-    return replace(export_options, **sections)
+        overrides["admin_password"] = admin_password_file.read().rstrip("\r\n")
+    return replace(export_options, **overrides)
 
 
 def _parse_sections(option: str, text: str) -> list[str]:
@@ -248,18 +274,24 @@ def _parse_sections(option: str, text: str) -> list[str]:
     except ValueError as error:
         raise reasons.invalid_option(option=option, detail=error) from None
     if unknown := sorted(names - set(_SECTIONS)):
-        raise reasons.invalid_option(option=f"{option} {unknown[0]}", detail=f"the sections are {', '.join(_SECTIONS)}")
+        raise reasons.invalid_option(
+            option=f"{option} {unknown[0]}", detail=f"valid sections are {', '.join(_SECTIONS)}"
+        )
     return [name.replace("-", "_") for name in names]
 
 
 def format_progress_dots(records: int) -> str:
-    """Return the dots that OrientDB prints for a record cluster: one for each tenth of its records, none up to ten."""
+    """Return the progress dots that OrientDB prints for a record cluster: about one per tenth of its records."""
+    if records <= 10:
+        return ""
     step = records // 10
-    return "." * ((records + 1) // step - 1 // step) if records > 10 else ""
+    # The number of multiples of `step` between 2 and `records + 1`.
+    dot_count = (records + 1) // step - 1 // step
+    return "." * dot_count
 
 
 class ExportProgressPrinter(ExportProgress):
-    """Prints the lines of OrientDB's manual, and shows a progress bar."""
+    """Prints the same progress messages as OrientDB's export, and shows a progress bar."""
 
     def __init__(self, output: Output, stack: ExitStack, file: str, options: ExportOptions) -> None:
         self._output = output
@@ -269,7 +301,7 @@ class ExportProgressPrinter(ExportProgress):
         self._total_records = 0
 
     def on_scan_started(self, records: int) -> None:
-        """Print the first lines."""
+        """Print the messages that precede the records."""
         self._total_records = records
         options = self._options
         self._output.print_message(f"Exporting current database to: {self._file}...")
@@ -284,7 +316,7 @@ class ExportProgressPrinter(ExportProgress):
             self._output.print_message("Exporting clusters...")
 
     def on_records_written(self, records: int) -> None:
-        """Move the progress bar. Without a terminal, the lines of OrientDB's manual are the progress."""
+        """Update the progress bar. Without a terminal, only the per-cluster messages report progress."""
         if self._output.animated:
             self._progress.show_stage("Export", records, self._total_records, "records")
 

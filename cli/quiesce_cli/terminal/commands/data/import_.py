@@ -1,6 +1,7 @@
-"""quiesce import: in this process, or with `--via-coordinator` in a coordinator.
+"""quiesce import: loads an OrientDB export file into the cluster.
 
-The output has OrientDB's lines, a progress bar, and a report.
+The import runs in this process, or on a coordinator with `--via-coordinator`. The output consists of OrientDB's
+progress messages, a progress bar, and a final report.
 """
 
 from __future__ import annotations
@@ -51,13 +52,14 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.options import list_declared_options
 
-# A dry run does not need the cluster.
+# Short, because a dry run can proceed without the cluster.
 DRY_RUN_TIMEOUT_S = 1.0
+# The maximum number of items in each list of the text report.
 MAX_LISTED = 10
 
 
 class SkippedRecordsFile:
-    """A list of skipped records, one JSON object per line: section, record, byte, reason. Raises FileUnusable."""
+    """Writes skipped records as JSON Lines with the keys section, record, byte and reason. Raises FileUnusable."""
 
     def __init__(self, path: Path, stack: ExitStack) -> None:
         self._path = path
@@ -70,7 +72,7 @@ class SkippedRecordsFile:
     def _sync(self) -> None:
         try:
             self._file.flush()
-            # The user may have named a pipe or a terminal.
+            # The path may be a pipe or a terminal, which cannot be synced.
             if self._path.is_file():
                 fsync(self._path)
                 fsync(self._path.resolve().parent)
@@ -86,7 +88,7 @@ class SkippedRecordsFile:
 
 
 class ImportProgressPrinter(ImportProgress):
-    """Prints the lines of OrientDB's manual, and shows a progress bar."""
+    """Prints the same progress messages as OrientDB's import, and shows a progress bar."""
 
     def __init__(
         self, output: Output, stack: ExitStack, file: Path, skipped_file: SkippedRecordsFile | None = None
@@ -98,11 +100,11 @@ class ImportProgressPrinter(ImportProgress):
         self._progress = StagedProgress(output, stack)
 
     def on_survey_progress(self, fraction: float) -> None:
-        """Show the progress of the first check of the file."""
+        """Show the progress of the first validation pass over the file."""
         self._show_read_progress("Check", fraction)
 
     def on_check_progress(self, fraction: float) -> None:
-        """Show the progress of the second check, which reads keys and links."""
+        """Show the progress of the second validation pass, which checks keys and links."""
         self._show_read_progress("Check keys and links", fraction)
 
     def _show_read_progress(self, title: str, fraction: float) -> None:
@@ -121,7 +123,7 @@ class ImportProgressPrinter(ImportProgress):
             self._output.print_message(f"Skipped: {skipped.record} {skipped.reason}", skipped=asdict(skipped))
 
     def on_records_written(self, records: int, total: int) -> None:
-        """Move the progress bar."""
+        """Update the progress bar."""
         self._announce_import_once()
         self._progress.show_stage("Import", records, total, "records")
 
@@ -151,12 +153,29 @@ def print_import_report(output: Output, report: dict[str, Any]) -> None:
     output.print_result(report, "\n".join(_format_report_lines(report)))
 
 
-def _format_report_lines(report: dict[str, Any]) -> list[str]:
-    outcome = "has the records of the file" if report["merged"] else "is imported"
-    if report["dry_run"]:
-        outcome = "would get the records of the file" if report["merged"] else "would be imported"
+def _describe_outcome(report: dict[str, Any]) -> str:
     if report["error"]:
-        outcome = "cannot be imported"
+        return "cannot be imported"
+    if report["dry_run"]:
+        return "would receive the file's records" if report["merged"] else "would be imported"
+    return "received the file's records" if report["merged"] else "was imported"
+
+
+def _describe_omitted_records(report: dict[str, Any]) -> str:
+    by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report["left_out"].items())
+    count = sum(report["left_out"].values())
+    internal_count = report["engine_records"]
+    subject = "internal OrientDB records" if internal_count == count else "records in the file"
+    verb = "would not be" if report["dry_run"] else "were not"
+    text = f"{count:,} {subject} {verb} imported: {by_cluster}"
+    if 0 < internal_count < count:
+        text += f"; {internal_count:,} of them are internal OrientDB records"
+    return f"{text}."
+
+
+def _format_report_lines(report: dict[str, Any]) -> list[str]:
+    """Format an import report, given in its JSON form: a summary, then anything that was skipped or changed."""
+    outcome = _describe_outcome(report)
     summary = (
         f"Database `{report['database']}` {outcome}: {format_amount(report['records'], 'records')} in "
         f"{format_amount(len(report['clusters']), 'clusters')}, "
@@ -165,19 +184,12 @@ def _format_report_lines(report: dict[str, Any]) -> list[str]:
     )
     lines = [summary]
     if report["left_out"]:
-        by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report["left_out"].items())
-        count = sum(report["left_out"].values())
-        engine_records = report["engine_records"]
-        records = "internal records of OrientDB" if engine_records == count else "records of the file"
-        lines.append(
-            f"{count:,} {records} {'would not be' if report['dry_run'] else 'were not'} imported: {by_cluster}"
-            f"{f'; {engine_records:,} of them are internal records of OrientDB' if 0 < engine_records < count else ''}."
-        )
+        lines.append(_describe_omitted_records(report))
     if report["moved_clusters"]:
         moved = ", ".join(f"{old} to {new}" for old, new in list(report["moved_clusters"].items())[:MAX_LISTED])
         lines.append(f"Record ids and the links to them have changed: clusters {moved}.")
     if report["duplicate_keys"]:
-        lines.append(f"Keys of unique indexes with two records: {report['duplicate_keys']:,}.")
+        lines.append(f"Duplicate keys in unique indexes: {report['duplicate_keys']:,}.")
     if report["skipped"]:
         lines.append(f"{format_amount(report['skipped'], 'records')} skipped:")
         listed = report["skipped_listed"][:MAX_LISTED]
@@ -188,7 +200,7 @@ def _format_report_lines(report: dict[str, Any]) -> list[str]:
         )
         lines += [f"  {link}" for link in report["dangling_listed"][:MAX_LISTED]]
         if report["dangling"] > MAX_LISTED:
-            lines.append(f"  ... ({len(report['dangling_listed']):,} of them with --output json)")
+            lines.append(f"  ... (use --output json to list {len(report['dangling_listed']):,} of them)")
     if report["unmaintained_indexes"]:
         lines.append(f"Indexes kept as definitions only: {', '.join(report['unmaintained_indexes'])}.")
     if report["fragile_values"]:
@@ -204,14 +216,16 @@ _CHUNK_BYTES = 1 << 20
 def spool_stdin_to_file() -> Iterator[Path]:
     """Copy standard input to a temporary file, because an import reads its file several times.
 
-    The file has no name, so it disappears with this process. Errors name standard input instead.
+    The file is unlinked, so it disappears when this process exits. Errors refer to it as "standard input".
 
     Raises:
         FileUnusable: the disk has too little free space, or standard input cannot be read.
     """
-    # Python has no `stdin` if it was closed, as by `<&-`.
+    # `sys.stdin` is None if the shell closed it, for example with `<&-`.
     if sys.stdin is None or sys.stdin.buffer.isatty():
-        raise click.UsageError("Standard input is a terminal or closed. Redirect a file to it.")
+        raise click.UsageError(
+            "Standard input is a terminal or closed. Pipe the export into the command, or specify a file."
+        )
     with TemporaryFile(prefix="quiesce-import-") as file:
         path = Path(f"/proc/self/fd/{file.fileno()}")
         try:
@@ -246,7 +260,7 @@ Result = TypeVar("Result")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
     "--database", required=True, metavar="NAME", shell_complete=complete_databases,
-    help="Name of the new database. With --merge: of an existing one.",
+    help="Name of the database to create, or of the existing database if you use --merge.",
 )  # fmt: skip
 @add_option_flags(ImportOptions)
 @click.option(
@@ -254,11 +268,11 @@ Result = TypeVar("Result")
     "skipped_path",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="With --on-error=skip: list the skipped records in this file.",
+    help="Write a list of the skipped records to this file. Requires --on-error=skip.",
 )
 # The console's IMPORT DATABASE uses this option.
 @click.option("--replace-empty", is_flag=True, hidden=True)
-@click.option("--via-coordinator", is_flag=True, help="Send the file to a coordinator, which imports it.")
+@click.option("--via-coordinator", is_flag=True, help="Upload the file to a coordinator and run the import there.")
 @coordinator_option
 @cluster_option
 @pass_output
@@ -277,12 +291,12 @@ def run_import(
 
     $ quiesce import shop.json.gz --database shop
 
-    FILE may be compressed. If FILE is `-`, the export comes from standard input. The database becomes visible after all
-    records are imported and checked.
+    FILE may be compressed. Use `-` to read from standard input. The database becomes visible only after all records
+    have been imported and checked.
     """
     options = build_import_options(**flag_values)
     if skipped_path is not None and options.on_error != OnError.SKIP:
-        raise click.UsageError("--skipped needs --on-error=skip.")
+        raise click.UsageError("--skipped requires --on-error=skip.")
     for ignored_option in options.without_effect:
         output.print_message(f"No effect: {ignored_option}.")
     with ExitStack() as files:
@@ -320,14 +334,14 @@ def import_in_process(
 def _describe_interrupted_import(published: bool | None, database: str) -> str:
     if published is None:
         return (
-            "The import may be complete. Check this before you repeat it: `quiesce databases discard-import "
-            f"{database}` removes an unfinished import, but not a complete one."
+            "The import may have completed. Before you retry, run `quiesce databases discard-import "
+            f"{database}`, which removes an unfinished import but never a completed one."
         )
     return f"The import into `{database}` is complete." if published else "Nothing was imported."
 
 
 def build_import_options(*, options: str = "", replace_empty: bool = False, **flags: Any) -> ImportOptions:
-    """Return the import options of a command line. Flags override options in OrientDB's syntax.
+    """Build the import options from the command line. Flags take precedence over `options`, in OrientDB's syntax.
 
     Raises:
         InvalidOption: an option is unknown, or its value is invalid.
@@ -336,7 +350,7 @@ def build_import_options(*, options: str = "", replace_empty: bool = False, **fl
 
 
 def run_cancellable(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Run a coroutine to its end. SIGTERM cancels it as Ctrl-C does, so that an unfinished import is removed."""
+    """Run a coroutine to completion. SIGTERM cancels it like Ctrl-C, so that an unfinished import is cleaned up."""
 
     async def run_with_sigterm_handler() -> Result:
         task = asyncio.current_task()
@@ -353,22 +367,27 @@ def run_cancellable(coroutine: Coroutine[Any, Any, Result]) -> Result:
 async def _import_locally(
     cluster: str, file: Path, database: str, options: ImportOptions, output: Output, progress: ImportProgress
 ) -> ImportReport:
-    file_only = options.dry_run and not options.merge
+    """Probe the cluster with a short timeout to fail fast, then run the import with a long timeout.
+
+    If the cluster is unreachable, a dry run without --merge still proceeds, and validates only the file.
+    """
+    can_run_offline = options.dry_run and not options.merge
     try:
         async with AsyncClient(
             cluster,
-            timeout=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S,
+            timeout=DRY_RUN_TIMEOUT_S if can_run_offline else TIMEOUT_S,
             follow_primary=False,
             **find_credentials(cluster),
         ) as client:
             await client.raw.list_databases()
     except (Unavailable, DeadlineExceeded):
-        if not file_only:
+        if not can_run_offline:
             raise
         output.print_message(
-            f"No node answers, so only the file is checked, and not whether database `{database}` exists."
+            f"The cluster is unreachable, so only the file is checked. Database `{database}` may already exist."
         )
         return await import_database(None, file, database, options, progress=progress)
+
     async with AsyncClient(
         cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster)
     ) as client:
@@ -376,17 +395,17 @@ async def _import_locally(
 
 
 def import_options_to_message(options: ImportOptions) -> ImportSettings:
-    """Return the import options as a message, whose fields have the same names."""
+    """Convert import options to a protobuf message with the same field names."""
     values = {name: getattr(options, name) for name in ImportSettings.DESCRIPTOR.fields_by_name}
     lists = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
     return ImportSettings(**values | lists)
 
 
 def import_options_from_message(settings: ImportSettings) -> ImportOptions:
-    """Return the options that `import_options_to_message` has encoded. Absent fields get their defaults.
+    """Decode a message from `import_options_to_message`. Unset fields get their default values.
 
     Raises:
-        InvalidRequest: a text is invalid.
+        InvalidRequest: a string field has an invalid value.
     """
     parsers = {name: spec.parse for name, _, spec in list_declared_options(ImportOptions)}
     values: dict[str, Any] = {}
@@ -407,7 +426,7 @@ async def import_via_coordinator(
     output: Output,
     skipped_file: SkippedRecordsFile | None,
 ) -> None:
-    """Send the file, and show the progress of the import and its report."""
+    """Upload a file for the coordinator to import, and display the progress and report that it streams back."""
     received_report = bytearray()
 
     def show_response(answer: models.ImportResponse) -> None:
@@ -434,7 +453,7 @@ async def import_via_coordinator(
             async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
                 report = await client.orientdb_files.import_file(file, database, on_progress=show_response, **settings)
     except QuiesceError:
-        # A dry run reports first, and then fails as the import would. A lost connection may have cut the report.
+        # A failed dry run sends its report before the error. The report may be truncated if the connection was lost.
         with suppress(msgspec.DecodeError):
             print_import_report(output, msgspec.json.decode(received_report, type=dict[str, Any]))
         raise

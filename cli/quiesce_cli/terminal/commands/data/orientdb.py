@@ -16,17 +16,21 @@ from quiesce_cli.terminal.output import Output, pass_output
 @click.command("diff-exports")
 @click.argument("left", type=click.Path(path_type=Path))
 @click.argument("right", type=click.Path(path_type=Path))
-@click.option("--ignore-versions", is_flag=True, help="Ignore versions of records, which OrientDB's import changes.")
-@count_option("--limit", type=click.IntRange(min=0), default=100, help="Maximum number of differences to show. 0: all.")
+@click.option(
+    "--ignore-versions", is_flag=True, help="Ignore record version numbers, which OrientDB changes on import."
+)
+@count_option(
+    "--limit", type=click.IntRange(min=0), default=100, help="Maximum number of differences to show, or 0 for no limit."
+)
 @pass_output
 def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: bool, limit: int) -> None:
     """Compare two files in OrientDB's export format. No cluster is needed.
 
     $ quiesce databases diff-exports before.json.gz after.json.gz
 
-    The command compares all records and definitions. The order of fields and of sets is ignored. Types, digits of
-    numbers and everything else must be equal. The files may have any size, and may come from any program. Internal
-    records of OrientDB are ignored.
+    The command compares all records and schema definitions. It ignores the order of fields and set elements, and
+    OrientDB's internal records. Everything else must match exactly, including types and the digits of numbers. The
+    files can be of any size, and can come from any program.
     """
     # Imported here, so that the other commands of `databases` start quickly.
     from quiesce_core.orientdb import Differences, compare_exports
@@ -39,7 +43,7 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
         if limit == 0 or printed_count < limit:
             printed_count += 1
             fields = asdict(difference)
-            # Scripts read the kind as `what`.
+            # The JSON key for the kind is `what`, and scripts depend on it.
             output.print_item("difference", {"what": fields.pop("kind"), **fields}, str(difference))
 
     differences = compare_exports(

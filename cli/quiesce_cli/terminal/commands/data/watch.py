@@ -1,4 +1,4 @@
-"""quiesce databases watch: the changes of a database, as they are committed."""
+"""quiesce databases watch: streams a database's changes as they are committed."""
 
 from __future__ import annotations
 
@@ -20,17 +20,23 @@ _MAX_BODY_CHARACTERS = 200
 
 @click.command(name="watch")
 @click.option("--database", required=True, metavar="NAME", help="The database to watch.")
-@click.option("--after", metavar="TOKEN", help="Continue after this token of an earlier watch.  [default: from now on]")
-@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="End after this many transactions.")
+@click.option(
+    "--after",
+    metavar="TOKEN",
+    help="Resume after this token from an earlier watch. By default, only new changes are shown.",
+)
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Exit after N transactions.")
 @cluster_option
 @pass_output
 def watch_database(output: Output, database: str, after: str | None, limit: int | None, cluster: str) -> None:
-    """Print the committed changes of a database, until Ctrl-C.
+    """Stream a database's changes as they are committed. Press Ctrl-C to stop.
 
     $ quiesce databases watch --database shop --output json
 
-    Each transaction comes once, in order, with a token. If a node fails, the watch continues on another one. The change
-    log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.
+    Each transaction is printed once, in commit order, with a token that you can pass to --after to resume. If a node
+    fails, the watch continues on another node. Long records are truncated unless you use --output json or wide.
+
+    This command requires the change log. To enable it, create a policy with --continuous.
     """
     count = 0
     token = None
@@ -80,8 +86,10 @@ def _describe_content(changed: RawWatchedRecord) -> str:
     if (record := changed.record) is not None:
         is_blob = record.kind is RecordKind.BLOB
         return f"blob of {format_size(len(record.body))}" if is_blob else record.body.decode(errors="replace")
+    if not changed.link_change:
+        return ""
     words = []
-    for links in changed.link_change.fields if changed.link_change else ():
+    for links in changed.link_change.fields:
         words += [links.name, *(f"-{link}" for link in links.removed), *(f"+{link}" for link in links.added)]
     return " ".join(words)
 
@@ -110,5 +118,5 @@ def _record_to_json(changed: RawWatchedRecord) -> dict[str, Any]:
         return json_form
     if record.kind is RecordKind.BLOB:
         return {**json_form, "version": record.version, "blob": base64.b64encode(record.body).decode()}
-    # As a text, because not every reader of JSON keeps all digits of a number.
+    # The body is a string, because some JSON parsers would lose the precision of its numbers.
     return {**json_form, "version": record.version, "body": record.body.decode(errors="replace")}

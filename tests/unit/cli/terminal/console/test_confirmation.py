@@ -55,14 +55,14 @@ def session() -> ConsoleSession:
         ("DROP CLASS Village IF EXISTS", ""),
         ("DROP CLUSTER town", "This deletes record cluster `town` with 34 records."),
         ("DROP CLUSTER village IF EXISTS", ""),
-        ("DROP INDEX City.name", "This deletes index `City.name`. The records stay."),
+        ("DROP INDEX City.name", "This deletes index `City.name`. The records are kept."),
         ("DROP INDEX City.size IF EXISTS", ""),
         ("TRUNCATE CLASS City POLYMORPHIC", "This deletes 1,234 records of class `City`."),
         ("TRUNCATE CLUSTER town", "This deletes 34 records of record cluster `town`."),
         ("DELETE FROM City", "This deletes 1,234 records of class `City`."),
         ("DELETE FROM City LIMIT 5", "This deletes up to 5 of 1,234 records of class `City`."),
         ("UPDATE cluster:town SET size = 1", "This changes 34 records of record cluster `town`."),
-        ("DELETE FROM (SELECT FROM City)", "This deletes all records that its query returns."),
+        ("DELETE FROM (SELECT FROM City)", "This deletes all records that the subquery returns."),
     ],
 )
 def test_confirmation_describes_the_loss(session: ConsoleSession, statement: str, text: str) -> None:

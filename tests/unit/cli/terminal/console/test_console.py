@@ -187,7 +187,7 @@ def test_connect_switches_session_to_named_cluster(console: Console) -> None:
     assert (console.session.cluster, console.session.database) == ("there:2", None)
     assert before.closed  # type: ignore[attr-defined]
     assert "Current database is: shop (cluster there:2)" in console.out.getvalue()
-    assert "`quiesce users login` logs in" in console.err.getvalue()
+    assert "to log in, run `quiesce users login`" in console.err.getvalue()
     assert "secret" not in console.err.getvalue() + console.out.getvalue()
 
 
@@ -329,7 +329,7 @@ def test_splitting_preserves_script_text(script: str) -> None:
     found = list(split_script(script))
     for piece in found:
         line = script.split("\n")[piece.line - 1]
-        # Each begins where it says.
+        # The reported position points to the statement's first character.
         assert line[piece.column - 1 :].startswith(piece.text.split("\n")[0][:1])
     assert len("".join(piece.text for piece in found)) <= len(script)
 
@@ -386,7 +386,7 @@ def test_wide_columns_are_cut() -> None:
     drawn = format_table(["#", "TEXT", "OTHER"], [["0", "x" * 500, "y" * 30]], width=60)
     assert {len(line) for line in drawn.splitlines()} <= set(range(50, 61))
     assert "..." in drawn
-    # Where nothing is left to be cut, the line is longer than asked for.
+    # If no column can be truncated further, the line exceeds the requested width.
     assert len(format_table([str(n) for n in range(30)], [["1"] * 30], width=40).splitlines()[0]) == 30 * 5 + 1
 
 
