@@ -71,8 +71,9 @@ def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None
         upgrade.serves_clients_of(THIS)
 
 
-def test_data_directory_of_0_4_0_is_opened_with_its_records_and_jobs(tmp_path: Path) -> None:
-    shutil.unpack_archive(get_archive_path("0.4.0"), tmp_path)
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_recorded_data_directory_is_opened_with_its_records_and_jobs(version: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(get_archive_path(version), tmp_path)
     cluster_name = json.loads((tmp_path / "node" / "identity.json").read_text())["cluster_name"]
     cluster = Cluster(tmp_path, size=1, node_options={"cluster-name": cluster_name})
     (tmp_path / "node").rename(cluster.data(1))
