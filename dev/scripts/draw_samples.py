@@ -40,7 +40,9 @@ def iter_functions() -> Iterator[str]:
             # A long docstring must not let a trivial function into the sample.
             docstring_lines = (ast.get_docstring(node, clean=False) or "").splitlines()
             if len(function_lines) - len(docstring_lines) >= _MIN_FUNCTION_LINES:
-                yield "\n".join([f"{name}:{node.lineno}", *function_lines])
+                # The decorators of a command declare and explain its parameters.
+                first_line = node.decorator_list[0].lineno if node.decorator_list else node.lineno
+                yield "\n".join([f"{name}:{first_line}", *lines[first_line - 1 : node.end_lineno]])
 
 
 def collect_help_texts(context: click.Context) -> dict[str, str]:

@@ -118,7 +118,7 @@ def test_diff_equals_a_naive_diff(
             assert names == {name for name in left | right if left.get(name) != right.get(name)}
         else:
             assert record.list_fields()
-    if not is_live and owners[0] == owners[1]:
+    if owners[0] == owners[1]:
         equal_pages = set(before.list_pages()) & set(after.list_pages())
         assert equal_pages.isdisjoint(before.pages_read + after.pages_read)
 
