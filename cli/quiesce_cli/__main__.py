@@ -36,7 +36,8 @@ def main() -> None:
     # removed temporary directories.
     @atexit.register
     def exit_process() -> None:
-        # After an exception, Python chooses the exit code.
+        # Skip interpreter finalization, during which a daemon thread can crash the process. `code` is still None
+        # after an uncaught exception, and Python then exits in the usual way.
         if code is not None:
             _exit_without_finalization(code)
 
@@ -46,7 +47,7 @@ def main() -> None:
 
         code = run()
     except KeyboardInterrupt:
-        code = 130
+        code = 130  # 128 + SIGINT, as in a shell.
     sys.exit(code)
 
 

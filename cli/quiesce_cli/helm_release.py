@@ -93,6 +93,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
     if plan.keys:
         secrets.append(_build_secret("quiesce-key", {KEY_FILE: "".join(f"{key}\n" for key in plan.keys)}))
     else:
+        # The repositories are unencrypted. Override the chart's default, which refers to the key Secret.
         values["keySecret"] = ""
 
     if alarm_variables := _build_alarm_variables(plan):

@@ -74,10 +74,12 @@ def parse_hosts(texts: Sequence[str]) -> list[Host]:
         if "/" in text or directory_name.startswith(".") or directory_name == CERTIFICATES_DIRECTORY:
             raise InvalidConfiguration(detail=f"--host: `{text}` is not HOST or HOST:PORT")
         is_wildcard = to_client_address(address).startswith(("0.0.0.0:", "[::]:"))
+        # A coordinator listens one port below its node, so node port 1 would give it port 0.
         if is_wildcard or host.coordinator_address.endswith(":0"):
             raise InvalidConfiguration(detail=f"--host: other hosts cannot connect to `{text}`")
 
         daemon_addresses = (to_client_address(address), to_internal_address(address), host.coordinator_address)
+        # The coordinator address is empty on hosts that run only a node.
         for daemon_address in filter(None, daemon_addresses):
             if daemon_address.lower() in used_addresses:
                 raise InvalidConfiguration(

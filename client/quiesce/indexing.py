@@ -243,6 +243,7 @@ def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
     if key_type == "STRING" and not field.case_insensitive:
 
         def encode_string(value: Any) -> bytes:
+            # A NUL character needs escaping, and a long string needs the key size check.
             if type(value) is not str or "\0" in value or len(value) > _SHORT_STRING_CHARACTERS:
                 return encode_generic(value)
             return VALUE + value.encode() + _TERMINATOR
@@ -282,6 +283,7 @@ def encode_value(field: KeyField, value: Any) -> bytes:
     if key_type == "BOOLEAN":
         if not isinstance(value, bool):
             raise InvalidKeyValue(f"{_format_value(value)} is not a boolean")
+        # The VALUE byte, followed by 1 or 0.
         return b"\x02\x01" if value else b"\x02\x00"
     if key_type == "BINARY":
         return VALUE + _escape_and_terminate(_decode_base64(value))

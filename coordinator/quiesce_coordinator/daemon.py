@@ -154,6 +154,7 @@ class RunningCoordinator:
 
         translate_error = partial(translate_wrong_cluster, client, config.cluster, config.own_address)
         self._server = RpcServer(config.listen, translate_error=translate_error)
+        # User accounts are stored in the cluster, so the coordinator asks the nodes and caches their answers.
         if (authorizer := self._server.authorizer) is not None:
             callers = CallerCache(client.users)
             authorizer.authenticate_user = callers.find_caller
@@ -170,6 +171,7 @@ class RunningCoordinator:
             config.profiled_addresses,
             self._stall_s,
             policies.build_manifest_documents,
+            # Without an authorizer, `list` serves as a function that returns no CA fingerprints.
             authorizer.list_authority_fingerprints if authorizer is not None else list,
         )
         context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms)
@@ -179,6 +181,8 @@ class RunningCoordinator:
         list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
         self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
 
+        # Calls that need the leading coordinator are forwarded to it. The hooks reject calls that the cluster's role
+        # forbids, for example on a standby, and fill in the repository if a request omits it.
         self._forwarder = LeaderForwarder(self._leadership, self._jobs, get_daemon_credentials())
         self._server.intake.wrap_handler = self._forwarder.wrap_handler
         self._server.intake.hook_builders += [
@@ -332,9 +336,11 @@ class RunningCoordinator:
             await server.stop(STOP_CALLS_S)
             await self._forwarder.close()
             await self._orientdb_files.stop(STOP_IMPORTS_S)
+            # Stop the audit writer last, so that it still records the calls that finished during the shutdown.
             audit_task.cancel()
             await asyncio.wait([audit_task])
             if not is_replaced or stop.is_set():
+                # The process is about to exit, and gRPC can hang while it closes its last connection.
                 schedule_forced_exit()
 
     async def _run_upkeep(self) -> None:

@@ -76,7 +76,7 @@ class _RewrittenArchive(Archive):
         super().__init__(repository, cluster_id)
         self.files: dict[int, ChangeFile] = {}
 
-    def prepare_keys(self) -> None:
+    def reload_and_lock_keys(self) -> None:
         """The keys do not change."""
 
     def record_end(self, end: ArchiveEnd) -> None:

@@ -191,6 +191,7 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
         RepairHistory(data, is_enabled=config.self_repair).add("its identity file was damaged or missing")
     identity = read_identity(config.data)
     if identity is None:
+        # This looks like a new node. Refuse to start if the directory shows that it already contains other data.
         data.check_identity_not_lost()
         data.check_empty_or_unfinished()
         if config.join:
@@ -217,6 +218,7 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
     finally:
         await peer_server.stop()
         if server.is_stopped:
+            # gRPC can hang when its last connection closes, which would keep the process alive forever.
             schedule_forced_exit()
 
 
@@ -258,6 +260,7 @@ async def _identify_and_run_node(
         identity = confirm_identity(config, data, identity)
     await asyncio.to_thread(data.remove_restore_files)
 
+    # The record exists until the initial members of a new cluster have agreed on its id, even across restarts.
     if read_bootstrap_record(data.path) is not None:
         with report_ready_to_systemd():
             identity = await agree_on_cluster_id(config, identity, data, server, peer_server, stop)
@@ -284,6 +287,7 @@ async def _serve_and_repair(
         QuiesceError: see `RunningNode.run` and `RepairingNode.run`.
     """
     while True:
+        # Whatever damaged the store may also have hit the identity file or its copy, so repair each from the other.
         data.restore_identity()
         identity = require_identity(data.path)
         data.save_identity_copy(identity)
@@ -297,6 +301,7 @@ async def _serve_and_repair(
         if stop.is_set():
             return
         if server.is_stopped:
+            # A stopped gRPC server cannot be started again.
             server = _open_client_server(config)
             await peer_server.start()
 
@@ -408,10 +413,12 @@ class RunningNode:
         self._peer_server = peer_server
         self._read_executor = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
 
+        # The watermark tracks free disk space, and decides which writes still fit.
         watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
         self._watermark = watermark
         workspace_bytes = _compute_workspace_bytes(config)
-        # On a nearly full disk, compactions must wait until the compactor has inspected the tables.
+        # Compactions need temporary space. On a nearly full disk, they stay paused until the compactor has inspected
+        # the RocksDB table files.
         files = StoreFileSystem(
             workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve, cache_bytes=config.cache_size
         )
@@ -514,6 +521,7 @@ class RunningNode:
             has_clients=self._has_clients,
             on_damage=self._on_damage,
         )
+        # A checkpoint pins disk space, so on a nearly full disk, take none just to verify another node's snapshot.
         self._state.may_verify = lambda: not watermark.nearly_exhausted
 
     def _create_disk_upkeep(self) -> None:
@@ -547,6 +555,7 @@ class RunningNode:
         # This cannot be a constructor argument, because the free space monitor depends on `ServingControl`, which
         # depends on the proposer. It is set before the node accepts any call.
         self._proposals.admit_command = self._free_space.admit_command
+        # RocksDB holds the GIL while it writes, so a write to a frozen file system would hang the whole process.
         self._state.before_write = data.wait_while_frozen
         self._disk_latency = DiskLatencyMonitor(
             path=data.path,
@@ -618,6 +627,7 @@ class RunningNode:
                 f"/{RECORDS}/Write": latencies.writes,
             },
         )
+        # This hook rejects the methods that are not allowed while the cluster is read-only, as a standby is.
         self._intake.hook_builders.append(partial(build_role_check, self._read_replication))
         clients = self._intake.as_server
 
@@ -677,6 +687,7 @@ class RunningNode:
         self._peer_server.set_handlers(self._consensus.peer_handlers)
         # Reflection lists only the public services.
         await self._server.start([*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", _CHANGES, NODE])
+        # In gRPC health checks, the empty service name stands for the server as a whole.
         await self._server.set_serving("", True)
         _log.info(
             "listening",

@@ -125,6 +125,7 @@ async def serve_until_restored(
     _log.info("waiting for a snapshot to be restored", address=server.address)
 
     stopped = asyncio.ensure_future(stop.wait())
+    # Watch whether the other members add a successor for this node. Keep watching even if they await a restore too.
     replaced = asyncio.ensure_future(wait_for_successor(config, may_restore=False))
     stop_conditions: list[asyncio.Future[Any]] = [stopped, replaced, service.restored]
     await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
@@ -157,7 +158,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
         request: node_pb2.RestoreNodeRequest,
         on_progress: Callable[[node_pb2.RestoreProgress], None],
     ) -> object:
-        """Open the requested repository and restore the node. Downloads are cached, except during a drill."""
+        """Open the repository and restore the node. Cache downloads for a retry, except in a drill, which has none."""
         # Fail early if the configured members conflict with the request, because the restored node could not start.
         resolve_initial_members(identity, config.members)
 
@@ -250,11 +251,13 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         from quiesce_core.repository.storage.link import get_link
 
         identity = parse_restore_identity(self._node_id, request)
+        # This process's connection state for the repository, which shows whether requests are waiting for it.
         link = get_link(strip_profile(request.repository))
         if self._config.staging and request.with_users:
             raise InvalidRequest(detail=f"users cannot be restored, because `staging` is set on node {self._node_id}")
         self._refuse_second_restore()
 
+        # This starts the load, as soon as the thread of a cancelled previous attempt has exited.
         attempt = _Attempt(partial(self._load, identity, request), previous=self._attempt)
         attempt.task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
         self._attempt = attempt

@@ -17,10 +17,10 @@ def run_drill_node(task: list[str], _parent: Parent[object]) -> None:
 
 
 def check_drill_node(task: Path, parent: Parent[DrillCheckReport]) -> None:
-    """Check the data directory `task` like `quiesce nodes check --extent`, and report to the coordinator.
+    """Check the data that a restore drill wrote to the directory `task`, and report to the coordinator (`parent`).
 
-    Progress is reported periodically. The last report carries the result: the content id, the record and link
-    counts, and the first problem found.
+    Progress is reported periodically. The last report carries the result: the first problem found, and the data's
+    "extent", which consists of its content id (a hash) and its record and link counts.
     """
     done = 0
 

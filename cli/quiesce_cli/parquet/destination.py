@@ -115,10 +115,11 @@ class ExportDestination:
             self._list_names = lambda: (info.name for info in bucket.list_objects(""))
 
         self._may_overwrite = overwrite
+        # Set when the export begins.
         self._export_id = ""
         # The names of the Parquet files and marker files that this export has stored.
         self._names: set[str] = set()
-        # Called only for its checks, so that the export fails before the scan starts.
+        # Fail before the scan starts if the location contains unrelated files, or an export that we may not overwrite.
         self._list_older_export()
 
     def begin(self, directories: Collection[str]) -> None:

@@ -172,7 +172,7 @@ cli.params.append(build_context_option())
 _add_shared_options(cli)
 
 
-def _print_events(output: Output) -> None:
+def _install_event_printer(output: Output) -> None:
     """Print library events, such as a warning about an unreachable repository. Daemons log these events instead."""
 
     def print_event(_level: int, event: str, fields: dict[str, str]) -> None:
@@ -189,7 +189,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     Usage errors and QuiesceErrors are printed as messages. Any other exception propagates with its traceback.
     """
     output = Output()
-    _print_events(output)
+    _install_event_printer(output)
     for shell in COMPLETION_CLASSES:
         add_completion_class(shell)
 
@@ -198,6 +198,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except click.ClickException as error:
         from quiesce_cli.terminal.habits import add_habit_hint
 
+        # If the user typed a command or option that is familiar from another tool, suggest the Quiesce equivalent.
         failure = add_habit_hint(error, sys.argv[1:] if arguments is None else arguments)
         if output.json:
             output.print_json_error("USAGE", failure.format_message(), failure.exit_code)
@@ -216,4 +217,5 @@ def run(arguments: Sequence[str] | None = None) -> int:
             raise
         output.print_error(error)
         return error.exit_code
+    # Commands return either an exit code, or None for success.
     return outcome if isinstance(outcome, int) else 0

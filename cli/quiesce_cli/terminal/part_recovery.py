@@ -185,6 +185,7 @@ def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
         manner = "in one atomic write" if part.atomic else "in steps, not atomically"
         lines.insert(1, f"The changes were applied {manner}.")
     elif report.records and not part.atomic:
+        # In a plan, the warning goes on the first line, so that it appears even if only the summary is shown.
         lines[0] += f" {NOT_ATOMIC}"
 
     if job.attempts > 1:
@@ -193,6 +194,7 @@ def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
         lines.append(f"Skipped because of conflicts: {format_amount(part.skipped, 'records')}.")
     if lists_skipped:
         lines += map(format_planned_record, part.skipped_records)
+        # `omitted` counts edges that were left out because they would be broken. They share the truncated list.
         unlisted_count = part.skipped + part.omitted - len(part.skipped_records)
         if unlisted_count:
             lines.append(f"And {unlisted_count:,} more. Rerun the command with `--dry-run` to list them all.")
@@ -287,6 +289,7 @@ def _summarise_undo(job: Job) -> list[str]:
 
     subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
     subject += f" in `{total.database}`"
+    # `report.statement_id` identifies the undo's own write. Without it and without records, nothing changes.
     if not report.records and not report.statement_id:
         outcome = "Nothing can be undone" if part.skipped else "Nothing to undo"
         return [f"{outcome} for {subject}."]

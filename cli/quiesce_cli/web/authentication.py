@@ -123,6 +123,7 @@ class Authenticator:
         if is_counted:
             self._delays.count_failure(source)
 
+        # The user is not authenticated yet, so charge the request and its login slot to the source address.
         principal = self.admit_without_log_in(exchange).principal
         with await self._capacity.log_ins.wait_and_acquire(principal, HTTP_WAIT_S):
             if not is_counted:
@@ -135,7 +136,8 @@ class Authenticator:
             except NotApplied as error:
                 if not is_error(error, reasons.log_in_failed):
                     raise
-                # Start our delay now, so that it outlasts the leader's delay and the next attempt passes there too.
+                # The leader also delays logins after a failure. Start or restart our delay now, so that it expires
+                # after the leader's. Otherwise the leader could reject the next attempt that we let through.
                 self._delays.count_failure(source, is_counted=is_counted)
                 return None
         self._delays.forget_failures(source)
@@ -143,9 +145,11 @@ class Authenticator:
         credentials = self._client.credentials | {"token": token.token}
         client = AsyncClient(self._cluster, name=f"web, {source.name}", **credentials)
         login = WebSession(user=source.name, database="", client=client)
-        # Assume an ordinary user until the roles are known.
+        # The principal determines whose share of the server's capacity a request uses. Assume an ordinary user
+        # until `who_am_i` returns the roles.
         login.principal = Principal(CallerClass.USER, source.name)
         self._sessions.add_login(login, password)
+        # Keep the client open for this request, even if the login is evicted from the cache.
         self._sessions.retain_client(login.client, exchange.cleanup)
         login.principal = Caller.from_user((await login.client.users.who_am_i()).proto).principal
         return login

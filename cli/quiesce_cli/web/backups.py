@@ -128,6 +128,7 @@ class SnapshotInventory:
 
         The `policies` key lists the policies that back up directly to this repository. The `copies` key lists the
         policies that copy snapshots to it, and shows whether each policy's newest snapshot has arrived.
+        `_list_repository_names` returns a policy's backup repository first, followed by its copy targets.
         """
         status = self.repositories[name]
         snapshots = self.select_by_lineage(lineage)

@@ -107,7 +107,10 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
 
 
 def _describe_class(definition: ClassDefinition, schema: Schema) -> dict[str, Any]:
-    """Return a class in OrientDB's JSON format. The `properties` and `indexes` keys are omitted when empty."""
+    """Return a class in OrientDB's JSON format, where cluster id -1 means "none", as for an abstract class.
+
+    The `properties` and `indexes` keys are omitted when empty.
+    """
     description: dict[str, Any] = {
         "name": definition.name,
         "superClass": definition.super_classes[0] if definition.super_classes else "",
@@ -239,7 +242,7 @@ async def handle_import(request: WebRequest) -> Response:
     """
     session = request.session
     if session.client.credentials["ca"]:
-        # The nodes check this too, but only after the upload.
+        # Only clusters with TLS enforce rights. The nodes check this right too, but only after the whole upload.
         caller = Caller.from_user((await session.client.users.who_am_i()).proto)
         caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)
 

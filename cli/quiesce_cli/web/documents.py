@@ -305,6 +305,7 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
             return Delete(_get_graph_kind(stored, schema), target)
         _check_same_class(submitted, stored)
         submitted.set_time_zone(schema.time_zone)
+        # JSON loses milliseconds and some types, so keep the stored value of each field that the client did not edit.
         submitted.restore_unchanged_fields(stored)
         return Update(target, (ReplaceContent(Literal(submitted.document)),))
 

@@ -317,6 +317,7 @@ def build_nodes_headline(nodes: NodeStatuses) -> Headline:
     if out_of_service:
         return Headline(Urgency.NOTE, out_of_service[0], notes=tuple(out_of_service[1:]))
     summary = "The node is serving clients." if len(nodes) == 1 else f"All {len(nodes)} nodes are serving clients."
+    # "None." answers the question of which nodes are out of service.
     return Headline(Urgency.GOOD, (f"None. {summary}",))
 
 

@@ -33,6 +33,7 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
     requested = options.get("repository")
     repositories = [requested] if requested else ["", *await records.list_repositories()]
     for name in repositories:
+        # These errors mean that this repository cannot provide a history, so try the next one.
         with suppress_errors(
             reasons.change_log_off,
             reasons.read_only_cluster,

@@ -270,8 +270,10 @@ class WebServer:
         route = request.method, endpoint
         database = arguments[0] if arguments else ""
         if not arguments and (handler := LOG_IN_FORM_ROUTES.get(route)):
+            # Studio's login form lists the databases before the user has logged in.
             session = await self._find_session_for_log_in_form(exchange)
         elif database and (handler := SERVER_ROUTES.get(route)):
+            # Creating or dropping a database requires a server-level login, because the database may not exist.
             session = await self._authenticate_basic(exchange, database)
         elif database and (handler := DATABASE_ROUTES.get(route)):
             session, cookie = await self._find_or_start_session(exchange, database)
@@ -284,6 +286,7 @@ class WebServer:
             response = await _call_handler(web_request, handler)
         except (QuiesceError, HttpError) as error:
             if isinstance(error, NotAuthenticated):
+                # The cluster rejected the cached token, so make the next request log in again.
                 self.sessions.drop_login(session.client)
             response = build_error_response(error)
         if cookie:
@@ -349,9 +352,10 @@ class WebServer:
         elif self._has_users:
             user = None  # A login is required.
         else:
-            user = ""
+            user = ""  # The cluster has no users, so anonymous access is allowed.
 
         try:
+            # Admission charges the request against the server's capacity limits. It does not grant access.
             if session is None:
                 session = self._authenticator.admit_without_log_in(exchange)
             else:
@@ -516,6 +520,7 @@ async def serve_web(
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
 
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
+        # Raise the process's open file limit, which is often too low for the maximum number of connections.
         reserve_connection_limit()
         listener = open_listening_socket(address)
         web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator)

@@ -89,6 +89,7 @@ async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, An
     async def list_repository(name: str) -> list[ReadableSnapshot] | None:
         """Return a repository's snapshots, or None if it is unreadable."""
         try:
+            # Use only half of the request's time limit, so that one slow repository does not fail the whole listing.
             async with asyncio.timeout(STATUS_REQUEST_S / 2):
                 return to_protos(await records.list(name))
         except RepositoryMissing:
@@ -145,7 +146,9 @@ async def compare_with_now(
     With `class_name`, list the first differing records in that class. Otherwise, return counts for every class. If the
     comparison times out, return a command to run it in a shell instead. `lineage` is the live cluster's ancestry.
     """
+    # This allows the comparison to be cancelled if the client disconnects.
     request.read_only = True
+    # Use the exact log position, so that the suggested commands refer to the data that was compared.
     path = path.resolve(database.point.proto if database.point else None)
 
     def compare(thread: StatementThread) -> dict[str, Any]:
@@ -164,6 +167,7 @@ async def compare_with_now(
                 diff.is_same_database and lineage is not None and lineage.includes(database.snapshot.proto)
             )
             if class_name:
+                # The diff includes subclasses, but the page lists each class separately.
                 records = (record for record in diff.iter_records() if record.class_name == class_name)
                 return _describe_records(path, records, can_recover_part=can_recover_part)
             if live_view is not None:
@@ -192,12 +196,15 @@ def _describe_diff(path: SnapshotPath, schema: Schema, diff: DatabaseDiff, *, ca
     summary = diff.summarize()
 
     def describe_class(counts: ClassCounts) -> dict[str, Any]:
-        # Recovering a class includes its subclasses, and never deletes records that were added later.
+        # Recovering a class includes its subclasses, so a changed record in any of them must be overwritten.
         family = schema.get_subclass_names(counts.name)
         has_conflicts = any(other.changed for other in diff.counts.values() if to_lower_case(other.name) in family)
         conflict_options = _OVERWRITE if has_conflicts else ()
         command = path.format_command("recover", "--class", counts.name, *conflict_options)
+        # `family` is empty if the class is not in the snapshot. Added records do not count, because recovery
+        # never deletes them.
         is_recoverable = can_recover_part and family and (counts.removed or counts.changed)
+        # Records without a class are counted under the name of their record cluster.
         is_class = not counts.name.startswith("cluster:")
         return {**asdict(counts), "is_class": is_class, "command": command if is_recoverable else ""}
 

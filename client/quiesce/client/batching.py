@@ -130,7 +130,8 @@ class BatchedMethod:
                 async with asyncio.timeout(timeout):
                     if (response := await future) is not None:
                         return response
-                # No other request joined the batch.
+                # None means that no other request joined the batch, so send this one directly. Track the call,
+                # because the batcher flushes the next batch early once no calls are in flight.
                 with self._batcher.track_call():
                     return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
             except TimeoutError:

@@ -141,6 +141,7 @@ class CallDispatcher:
         """
         await self.discovery.wait_for_members(attempts)
         self.discovery.refresh_members_if_stale()
+        # Remember where the call started, because the client may move to a promoted standby while the call waits.
         attempts.cluster_id = attempts.cluster_id or self.connections.cluster_id
 
         slots = self._slots[target]
@@ -148,14 +149,14 @@ class CallDispatcher:
         try:
             while True:
                 address = await self._choose_next_node(target, attempts)
-                self._assign_cluster(attempts, request)
+                self._bind_attempt_to_cluster(attempts, request)
                 timeout_s = attempts.start_attempt(time.monotonic())
                 try:
                     response = await self.connections.call_unary(
                         address, select_method, request, attempts.operation, timeout_s
                     )
                 except QuiesceError as error:
-                    await self._prepare_retry(attempts, address, error)
+                    await self._prepare_retry_or_raise(attempts, address, error)
                 else:
                     self.router.handle_event(NodeResponded(address), time.monotonic())
                     return response
@@ -179,7 +180,7 @@ class CallDispatcher:
         self.discovery.refresh_members_if_stale()
         while True:
             address = await self._choose_next_node(target, attempts)
-            self._assign_cluster(attempts, request)
+            self._bind_attempt_to_cluster(attempts, request)
             first_timeout_s = attempts.start_attempt(time.monotonic())
             responses = self.connections.read_stream(
                 address,
@@ -199,7 +200,7 @@ class CallDispatcher:
                     attempts.started_s = time.monotonic()
                 return
             except QuiesceError as error:
-                await self._prepare_retry(attempts, address, error, final=delivered)
+                await self._prepare_retry_or_raise(attempts, address, error, final=delivered)
             finally:
                 await responses.aclose()
 
@@ -215,7 +216,7 @@ class CallDispatcher:
         if cluster_id in self.tracker.former_ids:
             raise ClusterReplaced(successor_id=self.connections.cluster_id)
 
-    def _assign_cluster(self, attempts: RetryState, request: Any) -> None:
+    def _bind_attempt_to_cluster(self, attempts: RetryState, request: Any) -> None:
         """Bind the next attempt to the current cluster, and check that this is safe if the client has moved.
 
         Raises:
@@ -235,7 +236,7 @@ class CallDispatcher:
                 request.consistency = READ_CONSISTENCY_LINEARIZABLE
         attempts.cluster_id = self.connections.cluster_id
 
-    async def _prepare_retry(
+    async def _prepare_retry_or_raise(
         self, attempts: RetryState, address: str, error: QuiesceError, *, final: bool = False
     ) -> None:
         """Record a failed attempt. Return if it can be retried on another node or a new primary, otherwise raise."""
@@ -320,6 +321,7 @@ class CallDispatcher:
             self.tracker.start_search()
 
         if final or not can_retry:
+            # If an attempt may have taken effect, the error must not claim that nothing was changed.
             with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                 raise attempts.choose_final_error(error, now_s)
 
@@ -656,6 +658,7 @@ class Discovery:
                     await asyncio.sleep(min(MIN_PROBE_INTERVAL_S * 2**failures, MAX_PROBE_INTERVAL_S))
                     failures = min(failures + 1, 10)
                 else:
+                    # The next poll waits until the drained node differs from this one.
                     request.drained_node_id = members.drained_node_id
                     failures = 0
         finally:

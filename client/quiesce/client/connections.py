@@ -220,6 +220,7 @@ class ConnectionPool(ProcessLocal):
 
         Wait at most `first_timeout_s` for the first response, and `idle_timeout_s` for each later one. Errors are
         raised only after the stream is released, so that their tracebacks do not keep gRPC objects alive.
+        `any_cluster` skips the check that the daemon belongs to this client's cluster.
         """
         metadata += self._build_metadata(any_cluster=any_cluster)
         # There is no overall deadline, because a stream may run as long as responses arrive and the caller may be slow.
@@ -321,7 +322,9 @@ class ConnectionPool(ProcessLocal):
     async def _disconnect(self) -> None:
         """Stop background work, close all channels, and unbind the pool from its event loop."""
         if process.is_grpc_inherited():
+            # This is a forked child, which must not touch its parent's gRPC objects.
             return
+        # Reject new calls until the state has been reset. After that, the pool can reconnect unless it was closed.
         self._disconnecting = True
         for callback in self._disconnect_callbacks:
             await callback()
@@ -340,6 +343,7 @@ class ConnectionPool(ProcessLocal):
             await anext(self._loop_watcher, None)
         self._loop = None
         self._disconnecting = False
+        # Remove this pool from the process-wide registry of objects that use gRPC.
         process.remove_user(self)
 
     def prevents_fork(self) -> bool:

@@ -166,6 +166,7 @@ class AsyncDatabase:
             "the lookup", Idempotency.READ_ONLY, self._raw.resolve_timeout(timeout)
         )
         if not stale:
+            # A write whose call timed out or was cancelled must not take effect after this read.
             await self._raw.writes.wait_for_abandoned_writes(attempts)
         response = await self._raw.calls.call_with_retries(lambda node: node.lookup, request, attempts)
         return LookupResult.from_proto(response)
@@ -364,6 +365,7 @@ class AsyncDatabase:
 
         values, named = split_parameters(parameters)
         options = StatementOptions.start(timeout, stale=stale, min_index=min_index)
+        # The SQL engine is synchronous, so it runs in a thread to avoid blocking the event loop.
         thread = StatementThread()
 
         def start_query() -> Generator[Row]:

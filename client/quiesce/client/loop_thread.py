@@ -169,11 +169,13 @@ class LoopThread(ProcessLocal):
                 running = self._ensure_running()
                 future = running.submit(coroutine)
                 if future is None:
+                    # The loop is stopping, and accepts no more work.
                     _raise_closed()
                 running.calls.add(future)
             return future.result()
         except BaseException as error:
             if future is None:
+                # The coroutine was never scheduled. Closing it avoids Python's "never awaited" warning.
                 coroutine.close()
                 raise
             # Ctrl-C in the waiting thread must not leave the call running.

@@ -160,6 +160,7 @@ class AsyncRawClient:
         )
         attempts = self.calls.new_retry_state("the read", Idempotency.READ_ONLY, timeout_s)
         if not stale:
+            # A write whose call timed out or was cancelled must not take effect after this read.
             await self.writes.wait_for_abandoned_writes(attempts)
         return await self.calls.call_with_retries(lambda node: node.get, request, attempts)
 
@@ -198,6 +199,7 @@ class AsyncRawClient:
         if class_name is not None:
             request.class_name = arguments.check_text("class_name", class_name, "a class name")
         elif cluster is not None:
+            # Unlike a plain assignment, `build_message` reports an invalid value as InvalidRequest.
             request.MergeFrom(arguments.build_message(records_pb2.ScanRequest, cluster=cluster))
         else:
             request.whole_database = True
@@ -274,7 +276,12 @@ class AsyncRawClient:
         await self._wait_for_index_builds(definition, [change], timeout_s)
 
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
-        """Open a consistent view of a database for a statement, and cache its definition for later queries."""
+        """Open a view, which holds a consistent state of a database on one node for all reads of a statement.
+
+        Also cache the database definition (its schema), so that later simple queries can run without a view. They
+        send the definition's digest for the node to detect schema changes, so nothing is cached without a digest.
+        """
+        # Deferred, because the SQL engine is slow to import.
         from quiesce.client.sql.single_reads import KnownDefinition
         from quiesce.client.sql.statements import NodeView
 
@@ -285,7 +292,7 @@ class AsyncRawClient:
             min_index=options.min_index,
             max_response_bytes=MESSAGE_BYTES,
         )
-        attempts = await self._start_query(options)
+        attempts = await self._settle_writes_before_query(options)
         view = await NodeView.open(self.calls, request, attempts, options)
 
         # Remove and reinsert the entry, so that the cache evicts the database that was opened least recently.
@@ -303,9 +310,11 @@ class AsyncRawClient:
         request.consistency = to_read_consistency(options.stale)
         if options.min_index:
             request.MergeFrom(arguments.build_message(type(request), min_index=options.min_index))
-        return await self.calls.call_with_retries(select_method, request, await self._start_query(options))
+        return await self.calls.call_with_retries(
+            select_method, request, await self._settle_writes_before_query(options)
+        )
 
-    async def _start_query(self, options: StatementOptions) -> RetryState:
+    async def _settle_writes_before_query(self, options: StatementOptions) -> RetryState:
         """Return the retry state for a query's first request, once this client's earlier writes are settled."""
         attempts = self.calls.new_retry_state("the query", Idempotency.READ_ONLY, options.check_remaining_s())
         if not options.stale:

@@ -74,6 +74,7 @@ class RecordChange:
             record = (await self._database.get([self._rid], timeout=timeout_s)).get(self._rid)
         except QuiesceError:
             if unknown_outcome is not None:
+                # The read's own error would hide the fact that the previous write may have been applied.
                 raise unknown_outcome from None
             raise
 
@@ -100,6 +101,7 @@ class RecordChange:
             raise AssertionError
         old_body = encode_document(self._base_record.document())
         if new_fields is None:
+            # The function received `_base_document`. If it edited that in place, the edits would be silently lost.
             if encode_document(self._base_document) != old_body:
                 raise InvalidRequest(
                     detail="`function` modified the document but returned None. Return the document to save the changes"

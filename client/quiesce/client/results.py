@@ -212,6 +212,7 @@ async def scan_batches(
     If the node fails midway and `resume` is set, continue on another node after the last delivered record. This is
     opt-in, because the remaining records may then come from a later state than the earlier ones.
     """
+    # Empty at first, which allows the first stream to use any cluster.
     cluster_id = ""
     while True:
         attempts = calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
@@ -236,6 +237,7 @@ async def scan_batches(
         finally:
             await batches.aclose()
 
+        # The resume request's limit counts down. It must not be sent as 0, which the node would treat as unlimited.
         limit_reached = request.limit > 0 and resume_request.limit == 0
         if limit_reached:
             return

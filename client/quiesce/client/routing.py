@@ -128,7 +128,11 @@ class Router:
         ]
 
     def handle_event(self, event: RoutingEvent, now_s: float) -> None:
-        """Update the members, the leader or a node's health from an event. Outdated reports are ignored."""
+        """Update the members, the leader or a node's health from an event. Outdated reports are ignored.
+
+        A node that failed, is not serving, or is drained for a backup is avoided for BLOCK_S. Any response, even
+        "not serving", proves that the node is reachable, so it clears `failed_until`.
+        """
         match event:
             case MembersReported(members, leader_id, removed):
                 # The set of removed node ids only grows, so a report that is not a superset is outdated.

@@ -102,6 +102,7 @@ def build_database_info(definition: Database) -> DatabaseInfo:
         )
         for index in definition.indexes
     }
+    # Skip record clusters that a merge is still loading, because their records are not visible to reads yet.
     record_count = sum(cluster.records for cluster in definition.clusters if not cluster.importing)
     return DatabaseInfo(definition.name, record_count, classes, indexes)
 

@@ -243,6 +243,7 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
     fruitless_streams = 0
     while True:
         attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
+        # A resume position is only meaningful to the cluster that issued it.
         attempts.pin_to_cluster(request.after.cluster_id)
         responses = join_fragments(calls.stream_with_retries(build_selector(call), request, attempts))
         response_count = 0

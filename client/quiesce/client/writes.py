@@ -170,7 +170,8 @@ class SessionWriter:
             try:
                 return await self._write_in_session(request, call_attempts, cluster_id)
             except NotApplied as refusal:
-                # The session stores the refusal, so even a retry on the same cluster needs a new sequence number.
+                # The cluster remembers the refusal as the outcome of this sequence number, so resending the same
+                # request would fail again. The next iteration allocates a new number.
                 if not await self._calls.wait_for_primary(call_attempts, refusal):
                     raise
 
@@ -330,6 +331,7 @@ class SessionWriter:
 
             error = call_error
             if isinstance(call_error, FailedAfterChange):
+                # The retry layer wraps an error that follows a lost attempt. Classify the underlying error.
                 error = cast("QuiesceError", call_error.__cause__)
             if error.fields.pop(FINAL_OUTCOME_FIELD, None):
                 # This error is the stored outcome of the original write.
@@ -340,6 +342,7 @@ class SessionWriter:
                 pending.close()
                 raise OutcomeUnknown(detail="another cluster became the primary in the meantime") from None
             if error.retryable or is_outcome_ambiguous(error):
+                # The retries ran out. The original write may have been applied, so the error must not deny that.
                 attempts.maybe_applied = True
                 raise attempts.build_timeout_error() from None
             # The error concerns the settle request rather than the write, so the write remains open.
@@ -465,6 +468,7 @@ def check_batch(operations: Sequence[Operation]) -> None:
         InvalidRequest: the batch is empty, or contains an item that is not an operation.
         RecordTooLarge, BatchTooLarge: a limit is exceeded.
     """
+    # Widen the type, or the type checker would consider the runtime check below redundant.
     unchecked: Sequence[object] = operations
     for index, operation in enumerate(unchecked):
         if not isinstance(operation, Operation):

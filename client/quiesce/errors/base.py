@@ -150,7 +150,9 @@ class QuiesceError(Exception):
 
         # An application's subclass is not part of the protocol, and must not replace our error of the same name.
         if cls.__module__.startswith("quiesce.errors."):
+            # Show the public module name in tracebacks.
             cls.__module__ = QuiesceError.__module__
+            # ERROR_KINDS maps the reasons in RPC responses to errors. Only classes with their own message are listed.
             if "template" in vars(cls):
                 ERROR_KINDS[cls.reason] = cls
 

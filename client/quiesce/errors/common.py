@@ -54,7 +54,10 @@ class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, 
 class DeadlineExceeded(QuiesceError, status=Status.DEADLINE_EXCEEDED, scope=Scope.CLUSTER):
     """The timeout expired before the operation finished."""
 
-    template = "{operation} did not finish within {seconds:duration}. The operation may or may not have taken effect."
+    template = (
+        "{operation} did not finish within {seconds:duration}. The operation may or may not have taken effect, so "
+        "check the result before you retry."
+    )
 
 
 class NoAnswer(Unavailable, DeadlineExceeded, NotApplied):
@@ -69,7 +72,7 @@ class NoAnswer(Unavailable, DeadlineExceeded, NotApplied):
 class NotLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
     """A request that needs the leader reached a follower. The client retries it on the leader."""
 
-    template = "Node {node_id} is not the leader. The leader is {leader_address}."
+    template = "Node {node_id} is not the leader. Send the request to the current leader ({leader_address})."
 
 
 class OutOfService(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
@@ -89,7 +92,8 @@ class OutcomeUnknown(QuiesceError, status=Status.UNKNOWN, scope=Scope.CLUSTER):
 
     template = (
         "The response was lost ({detail}). The change may or may not have been applied, so check the result before you "
-        "retry. Use the same client to read the data, because it waits for its pending writes before reading."
+        "retry. Use the same client for the check, because another client might read the data before a delayed write "
+        "is applied."
     )
 
 
@@ -138,8 +142,8 @@ class ClusterReplaced(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope
 
     template = (
         "This cluster is no longer the primary: cluster {successor_id} has taken over. Retry the request on the new "
-        "primary. If you were watching for changes, scan the data again and start a new watch. Clients that are "
-        "configured with the addresses of both sites switch over automatically."
+        "primary. If you were watching for changes, scan the data again and start a new watch. To make clients switch "
+        "over automatically, configure them with the addresses of both clusters."
     )
 
 
@@ -259,8 +263,8 @@ class ChangesTrimmed(NotApplied, status=Status.OUT_OF_RANGE, exit_code=ExitCode.
     """A watch cannot resume, because the changes after its position were removed from the change log."""
 
     template = (
-        "Cannot resume from position {position}, because the change log now only contains changes after position "
-        "{complete_after}. Scan the database again, then start a new watch with the token that the scan returns."
+        "Cannot resume the watch from position {position}, because only changes after position {complete_after} are "
+        "still stored. Scan the database again, then start a new watch with the token that the scan returns."
     )
 
 
@@ -271,8 +275,8 @@ class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Another backup is running, or another node is already drained."""
 
     template = (
-        "Node {node_id} is already drained by {owner} ({reason}) until {expires}. Only one node can be drained at a "
-        "time, so try again later."
+        "Node {node_id} is already drained by {owner} ({reason}) until {expires}. Only one node can be drained (taken "
+        "out of service) at a time, so try again later."
     )
 
     def message(self) -> str:
@@ -291,14 +295,17 @@ def build_lease_in_use_error(node_id: int, owner: str, reason: str, expires_ms: 
 class ClusterDegraded(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The cluster has too few healthy nodes to drain a node, transfer leadership, or mark a node as diverged."""
 
-    template = "Cannot take a node out of service right now: {detail}. Fix the problem and try again."
+    template = (
+        "Cannot take a node out of service right now: {detail}. Check the nodes with `quiesce nodes`, and try again "
+        "when they are all healthy."
+    )
 
 
 class LeaseLost(QuiesceError, status=Status.ABORTED):
     """The lease of a drained node has expired, or was released."""
 
     template = (
-        "The operation cannot continue, because its lease on the node (epoch {epoch}) expired or was released. "
+        "The operation cannot continue, because its reservation of the node (lease {epoch}) expired or was released. "
         "Start the operation again."
     )
 
@@ -332,8 +339,8 @@ class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "Backups have stopped because the cluster was rolled back to an earlier state. Repository {repository} "
         "contains changes that are missing from the cluster. To get these changes back, restore from the repository "
-        "with `--at end`. To keep the current data and resume backups, run `quiesce snapshots accept-loss`. Backups "
-        "from before and after the rollback both remain restorable."
+        "with `--at end`. To keep the current data and resume backups, run `quiesce snapshots accept-loss`. Neither "
+        "choice deletes any backups."
     )
 
 
@@ -418,9 +425,9 @@ class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
     template = (
         "The store in {path} is damaged: {detail}. The node repairs itself automatically if a majority of the nodes "
-        "are healthy. If the repair fails, replace the node: see `quiesce nodes replace --help`. To replace a "
-        "containerized node, check that `quiesce nodes` shows a leader, then restart the container with an empty "
-        "volume."
+        "are healthy. If the repair fails, replace the node: see `quiesce nodes replace --help`. If the node runs in a "
+        "container, check that `quiesce nodes` shows a leader, then restart the container with an empty volume. It "
+        "will join as a new node."
     )
 
 

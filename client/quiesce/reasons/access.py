@@ -92,7 +92,8 @@ def user_exists(*, user: object) -> None: ...
     AuditLogChanged,
     Status.DATA_LOSS,
     message="The audit log failed its integrity check: {detail}.",
-    remedy="To find out what was modified, compare it with an earlier export and with the server logs.",
+    remedy="To find out what was modified, compare the output of `quiesce users audit` with a copy that you saved "
+    "earlier, and with the server logs.",
 )
 def audit_log_changed(*, detail: object) -> None: ...
 

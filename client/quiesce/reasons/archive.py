@@ -21,7 +21,7 @@ from quiesce.reasons.declaration import define_error
     OutsideRecoveryWindow,
     Status.NOT_FOUND,
     message="Cannot restore {target} from repository {repository}: {detail}.",
-    remedy="To find out which times can be restored, see `quiesce status --help`.",
+    remedy="To see which times can be restored, run `quiesce status --repository {repository:shell}`.",
 )
 def outside_recovery_window(*, repository: object, target: object, detail: object) -> None: ...
 
@@ -40,8 +40,8 @@ def later_changes_exist(*, time: object, snapshot_id: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.RESOURCE_EXHAUSTED,
-    message="Cannot query this point in time through the coordinator, because the changes since snapshot {snapshot_id} "
-    "exceed its limit of {limit}.",
+    message="Cannot query this point in time through the coordinator, because the changes since snapshot "
+    "{snapshot_id} exceed the coordinator's limit of {limit}.",
     remedy="Read the repository directly with `--repository ADDRESS`, or recover the database under another name and "
     "query that copy.",
 )
@@ -71,8 +71,9 @@ def snapshot_read_timeout(*, repository: object, seconds: object) -> None: ...
 @define_error(
     DamagedObject,
     message="Archive object {object} in repository {repository} is damaged: {detail}.",
-    remedy="Repair it from a copy of the repository. If you have no copy, run `quiesce status` to see which times can "
-    "still be restored, and `quiesce snapshots accept-loss` to clear the alarm.",
+    remedy="Repair it from a copy of the repository: see `quiesce repository repair --help`. If you have no copy, run "
+    "`quiesce status` to see which times can still be restored, and `quiesce snapshots accept-loss` to clear the "
+    "alarm.",
 )
 def archive_object_damaged(*, object: object, repository: object, detail: object) -> None: ...
 
@@ -91,8 +92,9 @@ def archive_damaged(
 @define_error(
     QuiesceError,
     Status.ABORTED,
-    message="Another archiver process already wrote change file {number} to repository {repository}.",
-    remedy="Archiving must resume after the newest change file.",
+    message="Continuous backup could not write change file {number} to repository {repository}, because another "
+    "process wrote it first.",
+    remedy="Continuous backup resumes automatically. If this keeps happening, check its state with `quiesce status`.",
 )
 def archive_advanced(*, number: object, repository: object) -> None: ...
 
@@ -100,7 +102,8 @@ def archive_advanced(*, number: object, repository: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The replicas disagree on {subject}, and there is no majority. One of them is probably damaged.",
+    message="The replicas returned different data for {subject}, and too few of them agree to determine which is "
+    "correct. One of them is probably damaged.",
     remedy="Run `quiesce status` to find the nodes that are down, and start them to break the tie.",
 )
 def no_majority_agrees(*, subject: object) -> None: ...

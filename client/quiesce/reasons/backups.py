@@ -36,9 +36,9 @@ def unknown_job(*, job_id: object) -> None: ...
 @define_error(
     CoordinatorNotLeader,
     message="Cannot forward the request to the leading coordinator at {leader_address}: {detail}.",
-    remedy="If the leader is down, another coordinator will take over within about 10 seconds. If it is running, check "
-    "its `advertise` setting and the network between the coordinators. If you were starting a job, retry with the same "
-    "request id to avoid starting it twice.",
+    remedy="If the leader is down, another coordinator will take over within about 10 seconds. If it is running, "
+    "check its `advertise` setting and the network between the coordinators. If the request was to start a job, it "
+    "may have started: check `quiesce jobs`, or retry with the same request id.",
 )
 def leading_coordinator_unreachable(*, leader_address: object, detail: object) -> None: ...
 
@@ -47,7 +47,7 @@ def leading_coordinator_unreachable(*, leader_address: object, detail: object) -
     JobStillRunning,
     Status.DEADLINE_EXCEEDED,
     message="Timed out after {seconds:duration} waiting for job `{job_id}`. The job is still running.",
-    remedy="Wait for it again, or cancel it.",
+    remedy="To follow its progress, run `quiesce jobs show {job_id} --watch`.",
 )
 def job_still_running(*, job_id: object, seconds: object) -> None: ...
 
@@ -73,8 +73,8 @@ def backup_cancelled(*, job_id: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} cannot find the checkpoint for this backup (lease epoch {epoch}). The node may have been "
-    "restarted.",
+    message="Node {node_id} cannot find the checkpoint (temporary copy of its data) for this backup, which holds "
+    "lease {epoch}. The node may have been restarted.",
     remedy="Run the backup again.",
 )
 def no_checkpoint(*, node_id: object, epoch: object) -> None: ...

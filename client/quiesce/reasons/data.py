@@ -123,9 +123,9 @@ def invalid_database_name(*, database: object) -> None: ...
 @define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="Database `{database}` is not being imported. Record positions and versions can only be set explicitly "
-    "during an import.",
-    remedy="Run `quiesce databases` to check the state of the database.",
+    message="This operation is only allowed during an import, and database `{database}` is not being imported.",
+    remedy="Run `quiesce databases` to check whether the import has already finished. If you are creating records, do "
+    "not set their positions or versions.",
 )
 def database_not_importing(*, database: object) -> None: ...
 
@@ -181,8 +181,8 @@ def change_log_off() -> None: ...
     NotApplied,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.LIMIT,
-    message="Cannot create or alter database `{database}`, because a schema limit would be exceeded: there would be "
-    "{size} {unit}, and the limit is {limit}.",
+    message="Cannot create or alter database `{database}`: the change would result in {size} {unit}, and the limit is "
+    "{limit}.",
     remedy="Drop unused record clusters, classes, indexes or databases.",
 )
 def definition_too_large(*, database: object, size: object, unit: object, limit: object) -> None: ...

@@ -35,7 +35,7 @@ def file_exists(*, file: object) -> None: ...
     QuiesceError,
     Status.DATA_LOSS,
     message="Snapshot file {file} is damaged: {detail}.",
-    remedy="Copy it again, or save the snapshot again.",
+    remedy="Copy the file again from its source, or create a new one: see `quiesce snapshots save --help`.",
 )
 def damaged_snapshot_file(*, file: object, detail: object) -> None: ...
 

@@ -26,7 +26,8 @@ def unknown_node(*, node_id: object, known: object) -> None: ...
 
 @define_error(
     OutOfService,
-    message="Node {node_id} cannot be used to verify other replicas, because its own data has diverged.",
+    message="Node {node_id} cannot be used to verify other replicas, because its own data differs from the rest of "
+    "the cluster.",
     remedy="Use another node. Run `quiesce status` to follow the repair.",
 )
 def node_abstains(*, node_id: object) -> None: ...
@@ -92,8 +93,8 @@ def address_in_use(*, address: object, detail: object) -> None: ...
     Status.DATA_LOSS,
     scope=Scope.NODE,
     message="The Raft log is damaged in {file} at byte {byte}: {detail}. This node's data cannot be trusted.",
-    remedy="Replace the node: see `quiesce nodes replace --help`. To replace a containerized node, check that "
-    "`quiesce nodes` shows a leader, then restart the container with an empty volume.",
+    remedy="Replace the node: see `quiesce nodes replace --help`. If the node runs in a container, check that "
+    "`quiesce nodes` shows a leader, then restart the container with an empty volume. It will join as a new node.",
 )
 def damaged_log(*, file: object, byte: object, detail: object) -> None: ...
 
@@ -167,8 +168,8 @@ def store_closed() -> None: ...
     scope=Scope.NODE,
     message="Node {node_id} was removed from cluster {cluster_id}.",
     remedy="To reuse this machine, add it as a new node with a new id and an empty data directory: see `quiesce nodes "
-    "add --help`. To replace a containerized node, check that `quiesce nodes` shows a leader, then restart the "
-    "container with an empty volume.",
+    "add --help`. If the node runs in a container, check that `quiesce nodes` shows a leader, then restart the "
+    "container with an empty volume. It will join as a new node.",
 )
 def node_removed(*, node_id: object, cluster_id: object) -> None: ...
 
@@ -188,8 +189,8 @@ def disk_full(*, node_id: object, path: object, free: object, reserve: object, r
 @define_error(
     DiskFailed,
     Status.RESOURCE_EXHAUSTED,
-    message="{operation} on {path} failed: {detail}. The node is shutting down. On restart, it will delete its "
-    "checkpoints and its ballast file (reserved space), and wait for more free space if necessary.",
+    message="{operation} on {path} failed: {detail}. The node is shutting down. When it restarts, it will release the "
+    "disk space that it has reserved, and wait for more free space if necessary.",
     remedy="Free up space or enlarge the disk.",
 )
 def no_space_on_device(*, operation: object, path: object, detail: object) -> None: ...
@@ -211,11 +212,11 @@ def cluster_alive(*, cluster_id: object, node_id: object, address: object, leade
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.FINAL,
     scope=Scope.NODE,
-    message="{path} contains no data for node {node_id}, but node {witness} reports that it was already a member of "
-    "cluster {cluster_id}. A node that lost its data cannot rejoin with the same id.",
-    remedy="Start the node with its original data directory, or replace it with `quiesce nodes replace {node_id}`. "
-    "To replace a containerized node, check that `quiesce nodes` shows a leader, then restart the container with an "
-    "empty volume.",
+    message="{path} contains no data for node {node_id}, but node {witness} reports that node {node_id} was already a "
+    "member of cluster {cluster_id}. A node that lost its data cannot rejoin with the same id.",
+    remedy="Start the node with its original data directory, or replace it with `quiesce nodes replace {node_id}`. If "
+    "the node runs in a container, check that `quiesce nodes` shows a leader, then restart the container with an "
+    "empty volume. It will join as a new node.",
 )
 def directory_lost(*, path: object, node_id: object, witness: object, cluster_id: object) -> None: ...
 
@@ -227,8 +228,8 @@ def directory_lost(*, path: object, node_id: object, witness: object, cluster_id
     message="Node {node_id} cannot rejoin the cluster, because it lost part of its Raft log. The log ends at entry "
     "{last}, but the node previously acknowledged entry {acknowledged} to node {leader_id}. Either the data directory "
     "was rolled back, or the disk lost synced data.",
-    remedy="Replace the node with `quiesce nodes replace {node_id}`. To replace a containerized node, check that "
-    "`quiesce nodes` shows a leader, then restart the container with an empty volume.",
+    remedy="Replace the node with `quiesce nodes replace {node_id}`. If the node runs in a container, check that "
+    "`quiesce nodes` shows a leader, then restart the container with an empty volume. It will join as a new node.",
 )
 def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowledged: object) -> None: ...
 
@@ -286,7 +287,7 @@ def node_below_level(*, supported: object, level: object, version: object) -> No
     Status.FAILED_PRECONDITION,
     message="This request requires cluster level (data format version) {needed}, but the cluster is at level {level}. "
     "Nothing was changed.",
-    remedy="Upgrade all nodes. The level then rises automatically, unless an operator has put it on hold: see `quiesce "
-    "nodes level`.",
+    remedy="Upgrade all nodes. The level is then raised automatically. If it was frozen with `--hold`, also run "
+    "`quiesce nodes level --rise`.",
 )
 def level_too_low(*, level: object, needed: object) -> None: ...

@@ -93,8 +93,8 @@ def schema_change_not_undone(*, statement: object, database: object, remedy: obj
 @define_error(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="The selected time range includes an earlier undo: statement {statement}, which reverted {undone}. "
-    "Reverting that undo would reapply the original changes. Nothing was changed.",
+    message="Cannot undo this time range, because it includes an earlier undo: statement {statement}, which reverted "
+    "{undone}. Reverting that undo would reapply the original changes. Nothing was changed.",
     remedy="To skip that undo, specify a later `--since`. To repeat or finish the undo, move `--since` back to "
     "include the original statements. To revert the undo, specify its statement id.",
 )
@@ -106,7 +106,7 @@ def undo_in_selection(*, statement: object, undone: object) -> None: ...
     Status.FAILED_PRECONDITION,
     message="Cannot undo safely: writes made since this cluster was promoted have not been archived yet, so the undo "
     "could overwrite them.",
-    remedy="Resume the continuous backup policy with the command that `quiesce status` shows, then retry the undo.",
+    remedy="Resume continuous backup (`quiesce status` shows how), then retry the undo.",
 )
 def promotion_not_archived() -> None: ...
 
@@ -226,7 +226,7 @@ def recovery_interrupted(*, detail: object) -> None: ...
     Status.ABORTED,
     exit_code=ExitCode.UNKNOWN_OUTCOME,
     message="Recovery {job_id} did not finish: {detail}. It may have written some or all of its records.",
-    remedy="To finish the recovery, run it again with the same snapshot or statements. You can look them up with "
-    "`quiesce jobs show {job_id}`.",
+    remedy="To finish the recovery, run it again with the same snapshot (or, for an undo, the same statement ids), as "
+    "shown by `quiesce jobs show {job_id}`.",
 )
 def recovery_unfinished(*, job_id: object, detail: object) -> None: ...

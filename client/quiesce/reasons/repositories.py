@@ -34,7 +34,7 @@ def unknown_repository(*, repository: object, known: object) -> None: ...
 @define_error(
     RepositoryUnusable,
     message="Object {object} could not be copied, because repository {repository} rejected it: {detail}.",
-    remedy="Snapshots that do not depend on this object will still be copied.",
+    remedy="Snapshots that need this object are skipped. Fix the problem in that repository, then copy them again.",
 )
 def object_not_copied(*, object: object, repository: object, detail: object) -> None: ...
 
@@ -104,8 +104,9 @@ def node_refuses_repository(*, node_id: object, detail: object, repository: obje
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Snapshot {snapshot_id} in repository {repository} is not protected from deletion for long enough: object "
-    "{object} should be locked until {promised}, but its lock expires {until}.",
-    remedy="Take a new backup, and check the locks on the new snapshot.",
+    "{object} should be locked until {promised}, but is only locked until {until}.",
+    remedy="Take a new backup with `quiesce backup`, then check its locks: see `--locks` in `quiesce repository check "
+    "--help`.",
 )
 def snapshot_not_locked(
     *, snapshot_id: object, repository: object, object: object, until: object, promised: object
@@ -146,7 +147,8 @@ def too_many_pages(*, pages: object, limit: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The snapshot was not saved, because its {object} is invalid and could not be restored: {detail}.",
+    message="The snapshot was not saved, because its {object} is invalid, which would make it impossible to restore: "
+    "{detail}.",
     remedy="Report this as a bug. If only one database is affected, back up the others with `--database`.",
 )
 def snapshot_unreadable(*, object: object, detail: object) -> None: ...

@@ -19,8 +19,9 @@ from quiesce.reasons.declaration import define_error
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Cannot restore into node {node_id} at {address}, because it already contains data.",
-    remedy="Start new nodes with empty data directories. If this node was restored earlier, do not delete its data, "
-    "because it may have accepted writes since then. Run `quiesce status` to check whether its cluster is in service.",
+    remedy="Start new nodes with empty data directories. If the data comes from an earlier restore, do not delete it: "
+    "it may include writes that are not backed up. Run `quiesce status` to check whether that cluster is already in "
+    "service.",
 )
 def not_awaiting_restore(*, node_id: object, address: object) -> None: ...
 
@@ -107,7 +108,8 @@ def cluster_awaits_restore() -> None: ...
     QuiesceError,
     Status.ABORTED,
     message="A restore worker process {detail}.",
-    remedy="Check the available memory, and retry the restore with fewer workers.",
+    remedy="Check the available memory, and retry the restore. If you restore with `--data`, you can lower "
+    "`--workers` to use less memory.",
 )
 def restore_worker_failed(*, detail: object) -> None: ...
 
@@ -123,8 +125,9 @@ def index_not_restored(*, index: object, database: object, detail: object, optio
 
 @define_error(
     DamagedStore,
-    message="The restored data for database {databases} does not match the snapshot: {detail}. Nothing was restored.",
-    remedy="Restore another snapshot, or add `{option}` to restore the other databases.",
+    message="The restore failed verification, because the data loaded for {databases} differs from the snapshot: "
+    "{detail}. Nothing was restored.",
+    remedy="Choose another snapshot, or add `{option}` to restore only the unaffected databases.",
 )
 def database_not_restored(*, databases: object, detail: object, option: object) -> None: ...
 

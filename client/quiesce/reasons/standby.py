@@ -48,7 +48,8 @@ def standby_outdated() -> None: ...
     QuiesceError,
     Status.ABORTED,
     message="The standby's replication process failed: {detail}. The coordinator will restart it.",
-    remedy="If this keeps happening, check the repository.",
+    remedy="If this keeps happening, check the coordinator's log, and make sure that the standby can read the "
+    "primary's backup repository.",
 )
 def follower_failed(*, detail: object) -> None: ...
 
@@ -69,7 +70,7 @@ def switchover_not_ready(*, detail: object) -> None: ...
     Status.FAILED_PRECONDITION,
     message="The promotion of this standby was interrupted partway, so neither the standby nor the old primary accepts "
     "writes.",
-    remedy="To finish the promotion, run it again with the same token.",
+    remedy="To finish the promotion, run `quiesce standby promote` again with the same `--after` token.",
 )
 def promotion_unfinished() -> None: ...
 
@@ -78,8 +79,8 @@ def promotion_unfinished() -> None: ...
     StandbyObsolete,
     Status.FAILED_PRECONDITION,
     message="This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes.",
-    remedy="Use the new primary, or restore it from its backups. To promote this standby anyway, without the new "
-    "primary's writes, use `--force --allow-obsolete`.",
+    remedy="Use the cluster that took over as primary. If that cluster is lost, restore it from its backups. To "
+    "promote this standby anyway and lose that cluster's writes, use `--force --allow-obsolete`.",
 )
 def standby_obsolete(*, detail: object) -> None: ...
 
@@ -88,8 +89,9 @@ def standby_obsolete(*, detail: object) -> None: ...
     StandbyNotReady,
     Status.FAILED_PRECONDITION,
     message="The standby was not promoted, because it has not caught up: {detail}.",
-    remedy="Try again. To promote it now and lose any writes that it has not applied, use `--force "
-    "--without-catch-up`. In a planned switchover, you can also cancel the demotion of the primary.",
+    remedy="Wait for it to catch up, then try again. To promote it now and lose any writes that it has not applied, "
+    "use `--force --without-catch-up`. To abandon a planned switchover and let the primary accept writes again, run "
+    "`quiesce standby demote --cancel` on the primary.",
 )
 def standby_not_ready(*, detail: object) -> None: ...
 
@@ -106,9 +108,10 @@ def role_change_refused(*, detail: object) -> None: ...
 @define_error(
     StandbyWasPromoted,
     Status.FAILED_PRECONDITION,
-    message="This cluster must not accept writes, because cluster {cluster_id} has taken over as the primary.",
-    remedy="Use the new primary. If its promotion was interrupted, run the promotion again. If the new primary is "
-    "permanently shut down, override this check with `--force` (on a standby, also add `--allow-obsolete`).",
+    message="Cannot make this cluster writable, because cluster {cluster_id} has taken over as the primary.",
+    remedy="Use the new primary. If its promotion was interrupted, repeat the `quiesce standby promote` command "
+    "there. If the new primary is permanently shut down, override this check with `--force` (on a standby, also add "
+    "`--allow-obsolete`).",
 )
 def standby_was_promoted(*, cluster_id: object) -> None: ...
 
@@ -116,8 +119,10 @@ def standby_was_promoted(*, cluster_id: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Marker {marker} in repository {repository} claims that a standby was promoted, but its signature cannot "
-    "be verified with this cluster's certificate authority.",
-    remedy="Check whether a standby really was promoted.",
+    message="File {marker} in repository {repository} claims that a standby was promoted, but its signature cannot be "
+    "verified with this cluster's certificate authority.",
+    remedy="If a standby really was promoted, run `quiesce standby demote --force` now to stop writes on this "
+    "cluster. Otherwise, check who can write to the repository, and remove the file with `quiesce standby demote "
+    "--cancel --force`.",
 )
 def promotion_not_trusted(*, marker: object, repository: object) -> None: ...

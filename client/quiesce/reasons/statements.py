@@ -17,7 +17,7 @@ def statement_too_large(*, limit: object, unit: object, purpose: object, remedy:
     NotApplied,
     Status.INVALID_ARGUMENT,
     message="Invalid use of a transaction or script: {detail}.",
-    remedy="Begin each transaction once, and end it with a single commit or rollback.",
+    remedy="See the sections on transactions and scripts in docs/sql.md.",
 )
 def invalid_transaction(*, detail: object) -> None: ...
 
@@ -44,7 +44,7 @@ def core_distribution_missing() -> None: ...
     NotApplied,
     Status.INVALID_ARGUMENT,
     message="Invalid statement parameters: {detail}.",
-    remedy="Pass a sequence with one value for each `?`, or a mapping with one value for each `:name`.",
+    remedy="Check the values that you pass for the statement's `?` or `:name` placeholders.",
 )
 def wrong_parameters(*, detail: object) -> None: ...
 
@@ -52,7 +52,7 @@ def wrong_parameters(*, detail: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.DATA_LOSS,
-    message="Database `{database}` failed the consistency check. Problems: {problems}.",
+    message="Database `{database}` failed the consistency check (problems found: {problems}).",
     remedy="Correct the listed records, or recover them from a snapshot.",
 )
 def check_failed(*, database: object, problems: object) -> None: ...

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT
-from quiesce.records.temporary_ids import is_allocated_id
+from quiesce.records.temporary_ids import is_generated_temporary_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION, RID
 from quiesce.v1.records_pb2 import Operation
 
@@ -121,7 +121,7 @@ def check_record_id(name: str, value: RID | str) -> RID:
         rid = value if isinstance(value, RID) else RID(value)
     except InvalidRequest:
         raise build_argument_error(name, 'a record id, such as `record.rid` or "#12:3"', value) from None
-    if is_allocated_id(rid):
+    if is_generated_temporary_id(rid):
         raise InvalidRequest(
             detail=f"`{name}` is {rid}, the temporary id of a new record. Inside the transaction, use SQL to modify "
             "the record. After the commit, call the transaction's `get_final_id` to get the permanent id"

@@ -49,6 +49,7 @@ def to_json_compatible(value: Any) -> Any:
         names = (field.name for field in dataclasses.fields(value) if not field.name.startswith("_"))
         return {name: to_json_compatible(getattr(value, name)) for name in names}
 
+    # Reduce Enum, UUID, NumPy and pandas values to the built-in types that are handled below.
     value = convert_foreign_value(value)
     match value:
         case None | bool():

@@ -73,6 +73,7 @@ def parse_time_ms(text: str) -> int:
         ValueError: the string is not a valid time, or a daylight saving change repeats or skips that local time.
     """
     text = text.strip()
+    # Stays negative if no form matches, which is rejected at the end along with times before 1970.
     time_ms = -1
     if text.lower() == "now":
         time_ms = clock_ms()

@@ -37,7 +37,7 @@ def allocate_temporary_id(cluster: int) -> RID:
     return RID(cluster, next(_get_position_counter(os.getpid())))
 
 
-def is_allocated_id(rid: RID) -> bool:
+def is_generated_temporary_id(rid: RID) -> bool:
     """Return whether an id has the form that `allocate_temporary_id` returns."""
     return rid.position in _ALLOCATED_POSITIONS
 

@@ -83,6 +83,7 @@ def open_channel(
         with _apply_grpc_defaults():
             return grpc.aio.insecure_channel(address, options=options)
     authorities = authorities or TrustedAuthorities(Path(credentials["ca"]))
+    # All daemon certificates share one DNS name. Verifying it instead of the host allows addresses to change.
     options.append(("grpc.ssl_target_name_override", DNS_NAME))
     certificates = authorities.load_certificates()
     with _apply_grpc_defaults():

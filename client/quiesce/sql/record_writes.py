@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from quiesce.errors import StaleVersion, UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, create, delete, encode_document, update
-from quiesce.records.temporary_ids import find_temporary_links, is_allocated_id
+from quiesce.records.temporary_ids import find_temporary_links, is_generated_temporary_id
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.records_pb2 import Operation, Unlink
 
@@ -80,7 +80,7 @@ def build_operations(writes: Sequence[RecordWrite]) -> list[Operation]:
         UnfitValue: a record links to a temporary id that none of these writes creates.
     """
     temporary_links = (rid for write in writes for rid in find_temporary_links(write.body or b""))
-    linked_rids = set(filter(is_allocated_id, temporary_links))
+    linked_rids = set(filter(is_generated_temporary_id, temporary_links))
     if foreign_rids := linked_rids - {write.rid for write in writes}:
         raise UnfitValue(
             detail=f"{min(foreign_rids)} is a temporary id from another transaction. Use the permanent id that was "
@@ -93,8 +93,11 @@ def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
     """Convert a write to an unlink, delete, update or create operation. A negative position marks a new record.
 
     `is_linked` means that a write in the same request links to this new record, so the node needs its temporary id.
-    `write.unlinked` lists links to remove from a vertex. `write.expected_body` is set for a vertex whose edges may
-    change concurrently: the node checks these non-edge fields instead of the version, and deletes edges itself.
+    `write.unlinked` lists links to remove from a vertex. Otherwise, a write without a body is a deletion.
+
+    `write.expected_body` holds the non-edge fields of a vertex whose edges may change concurrently. Every new edge
+    changes the vertex's version, so the node compares these fields instead. When it deletes such a vertex, the node
+    also deletes the edges, because the client may not know all of them.
     """
     rid = write.rid
     if write.unlinked:

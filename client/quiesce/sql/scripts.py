@@ -24,7 +24,7 @@ from quiesce.errors import (
 from quiesce.records import RID, Document, RawRecord
 from quiesce.records.changes import generate_statement_id
 from quiesce.records.schema import Schema
-from quiesce.records.temporary_ids import is_allocated_id
+from quiesce.records.temporary_ids import is_generated_temporary_id
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import (
     MAX_ATTEMPTS,
@@ -425,7 +425,7 @@ class ScriptSession:
                 row.document = final.document
 
         # A record that still has a temporary id was deleted again before the commit.
-        created = [row for row in transaction.created if row.rid and not is_allocated_id(row.rid)]
+        created = [row for row in transaction.created if row.rid and not is_generated_temporary_id(row.rid)]
         rows = staged.refresh_value(list(transaction.last_rows))
         return StatementResult(
             count=transaction.count,
@@ -443,10 +443,12 @@ class ScriptSession:
         Writes are staged if a transaction is open, and committed immediately otherwise.
         """
         database = self._database if self._transaction is None else self._transaction.staged
+        # A step can also be a function that reads the database to build its statement.
         statement = step(database) if callable(step) else step
         match statement:
             case Let(name, source):
                 variable, result = self._evaluate_source(source)
+                # In `LET x = INSERT …`, a failure to store the variable must not claim that nothing was changed.
                 with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
                     self._variables.store(name, variable)
                 return replace(result, rows=())
@@ -529,7 +531,7 @@ def _uses_temporary_id(step: ScriptStep) -> bool:
     nodes = list(walk_syntax_tree(step))
     rids = [rid for node in nodes if isinstance(node, RecordTarget) for rid in node.ids]
     rids += [node.value for node in nodes if isinstance(node, Literal) and isinstance(node.value, RID)]
-    return any(map(is_allocated_id, rids))
+    return any(map(is_generated_temporary_id, rids))
 
 
 # --- result rows in OrientDB's format

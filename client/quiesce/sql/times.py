@@ -139,6 +139,7 @@ def parse_time_pattern(text: str, pattern: str, zone: tzinfo) -> datetime:
     year, month, day, hour, minute, second, millisecond = numbers.values()
     try:
         wall_time = datetime(year, month, day, hour, minute, second, millisecond * 1_000, UTC)
+        # The dummy date only serves to parse the offset. Without an offset, the zone is None.
         explicit_zone = datetime.fromisoformat(f"2000-01-01T00:00{offset}").tzinfo
         return attach_time_zone(wall_time, explicit_zone or zone)
     except ValueError:

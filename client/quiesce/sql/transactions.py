@@ -98,7 +98,10 @@ class _StagedChanges:
 
     @contextlib.contextmanager
     def savepoint(self) -> Iterator[None]:
-        """Roll back the block's changes if it raises an exception."""
+        """Roll back the changes that the block stages in this transaction, if it raises an exception.
+
+        The undo log maps each record that the block changes to its previous staged state, or to None if it had none.
+        """
         schema = self.schema
         size_bytes = self.size_bytes
         written_count = self.written_count
@@ -165,6 +168,9 @@ class StagedTransaction:
         expectations: Sequence[Operation] = (),
     ) -> list[tuple[RID, int]]:
         """Stage the writes, all or none, until the commit. Return each record's unchanged id and version.
+
+        `expectations` are preconditions that the commit will send. Only records with `is_written` count toward the
+        operation limit: a vertex that merely gains or loses edges is staged too, but the node updates it itself.
 
         Raises:
             BatchTooLarge: the transaction would exceed the limits of a single write request.
@@ -366,7 +372,8 @@ class _OverlayView(DatabaseView):
 
         # Staged records whose keys are unknown until the commit match every lookup.
         entries.add(ANY_KEY)
-        # Records that were staged again since this view was opened may have had a matching key at that time.
+        # This view must not see writes staged after it was opened, but `staged_index` already reflects them. So also
+        # consider the records that they changed (`_undo_log`), for which `_get_staged` returns the earlier state.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for entry in entries for rid in staged_index.rids_by_key.get(entry, ()))
         changed = [
@@ -391,9 +398,11 @@ class _OverlayView(DatabaseView):
 
         def is_in_ranges(key: bytes) -> bool:
             # `bounds` alternates between range starts and ends, so an odd position is inside a range.
+            # ANY_KEY stands for a key that is unknown until the commit, and may therefore be in any range.
             return key == ANY_KEY or bisect_right(bounds, key) % 2 == 1
 
-        # Records that were staged again since this view was opened may have had a matching key at that time.
+        # This view must not see writes staged after it was opened, but `staged_index` already reflects them. So also
+        # consider the records that they changed (`_undo_log`), for which `_get_staged` returns the earlier state.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for key, rids in staged_index.rids_by_key.items() if is_in_ranges(key) for rid in rids)
         changed = [

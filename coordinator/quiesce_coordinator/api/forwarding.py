@@ -164,6 +164,7 @@ class _IncomingCall:
                     yield response
             return
 
+        # With a request id, a retry finds the job that an earlier attempt started.
         _ensure_request_id(self._call.request)
         while True:
             try:
@@ -173,6 +174,7 @@ class _IncomingCall:
                         yield response
                 return
             except _ConnectionLost as lost:
+                # This raises OutcomeUnknown if the call may have reached the leader and is not safe to repeat.
                 error = self._handle_lost_connection(lost)
             except (CoordinatorNotLeader, JobTakenOver) as refusal:
                 error = refusal

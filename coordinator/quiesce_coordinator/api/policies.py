@@ -119,6 +119,7 @@ class PoliciesService(PoliciesServicer):
 
         The response includes a warning if the update shortens the recovery window.
         """
+        # Refuse if another coordinator is the leader, because `wake` below would not reach its scheduler.
         self._scheduler.check_can_wake()
         changes_settings = bool(request.fields.paths or request.spec.ListFields())
         if request.HasField("paused") and not changes_settings:
@@ -136,6 +137,7 @@ class PoliciesService(PoliciesServicer):
             updated = policy.with_spec(apply_spec_update(policy.spec, request), self._clock(), changed_fields)
             return self._apply_paused(updated, request)
 
+        # For continuous backup, this enables the change log first, or refuses if another policy already uses it.
         async with self._admit(spec):
             entry = await self._policies.update_policy(request.name, apply_update)
         self._scheduler.wake()

@@ -97,6 +97,7 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
             async with contextlib.aclosing(events):
                 async for event in events:
                     if event.HasField("changes"):
+                        # The changes contain record values, so they require the `read` right.
                         if may_read_records():
                             yield event
                         continue
@@ -201,7 +202,7 @@ def _validate_undo(request: RecoverRequest) -> None:
             detail=f"cannot undo {count:,} statements in one request; the limit is {UNDO_STATEMENTS:,}"
         )
 
-    # Only the coordinator may fill in this field.
+    # `resolved` lists the statements that the coordinator finds for the undo, so discard any value from the client.
     undo.ClearField("resolved")
     for field, _ in request.ListFields():
         if field.name in _FIELDS_NOT_ALLOWED_IN_UNDO:

@@ -164,12 +164,17 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def Open(
         self, request: messages.OpenSnapshotDatabaseRequest, context: Context
     ) -> messages.OpenSnapshotDatabaseResponse:
-        """Resolve the requested snapshot or point in time, and return it with the definition of one database."""
+        """Resolve the requested snapshot or point in time, and return it with the definition of one database.
+
+        `point` is the position in the archive that `request.at` resolves to, or None for a plain snapshot. The
+        returned manifest is reduced to this database, because the caller may not have access to the others.
+        """
         repository = self._repositories.get(request.repository, Lane.READERS)
         lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
         find_point = partial(self._statements.find_point, repository, request, lineage)
         manifest, point = await self._run_for_caller(repository, find_point)
+        # The request may specify `latest`, but `_read` requires a concrete id.
         request.snapshot_id = manifest.snapshot_id
         caller = CALLER.get()
 

@@ -65,7 +65,7 @@ _VERIFY_REPORT_INTERVAL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class _CheckedRestore:
+class _PreparedRestore:
     """A restore that was validated and planned, but has not changed anything yet."""
 
     repository: RepositoryHandle
@@ -178,10 +178,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
         If an earlier restore completed on only some of the nodes, this finishes it on the remaining nodes.
         """
-        restore = await self._check_restore(request)
+        restore = await self._prepare_restore(request)
         node_request = restore.node_request
-        # The pin does not use `Lane.JOBS`, because waiting out an outage would leave the stream silent. The nodes
-        # also pin the snapshot themselves.
+        # This repository handle does not wait out an outage as a job's handle would, because the caller would
+        # receive no progress in the meantime. The nodes also pin the snapshot themselves.
         snapshot_pin = restore.repository.pin_temporarily(
             node_request.snapshot_id, f"cluster {node_request.cluster_id} is being restored from it"
         )
@@ -189,6 +189,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             snapshot_pin,
             _connect_to_new_nodes(request) as nodes,
         ):
+            # While this is nonzero, the coordinator postpones its restart for switching to the restored cluster.
             self.running_restores += 1
             try:
                 progresses = restore_waiting_nodes(nodes, node_request, restore.survey, idle_s=self._idle_s)
@@ -204,7 +205,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         self, request: snapshots_pb2.RestoreSnapshotRequest, context: Context
     ) -> node_pb2.RestorePlan:
         """Perform a dry run of a restore: validate the nodes and the snapshot, and return the plan."""
-        restore = await self._check_restore(request)
+        restore = await self._prepare_restore(request)
         manifest = restore.manifest
         plan = restore.plan
         exclusions = restore.node_request.exclusions
@@ -216,8 +217,12 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             plan.point_manifest = _hide_policy_settings(encode_manifest(point_manifest))
         return plan
 
-    async def _check_restore(self, request: snapshots_pb2.RestoreSnapshotRequest) -> _CheckedRestore:
-        """Validate the snapshot and the new nodes, and build the restore request that every node will receive."""
+    async def _prepare_restore(self, request: snapshots_pb2.RestoreSnapshotRequest) -> _PreparedRestore:
+        """Validate the snapshot and the new nodes, and build the restore request that every node will receive.
+
+        `survey` shows which nodes are waiting for data, and whether an earlier restore completed on the others. In
+        that case `choose_node_request` reuses the earlier request, or raises RestoreDiffers if it does not match.
+        """
         repository = self._repositories.get(request.repository)
         check_members(request.members)
         manifest = await _resolve_restore_snapshot(repository, request)
@@ -247,7 +252,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                 staging=plan.staging,
             )
             wanted.standby.CopyFrom(source)
-        return _CheckedRestore(repository, manifest, plan, survey, choose_node_request(wanted, survey))
+        return _PreparedRestore(repository, manifest, plan, survey, choose_node_request(wanted, survey))
 
     async def AcceptLoss(
         self, request: snapshots_pb2.AcceptLossRequest, context: Context
@@ -345,6 +350,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         self._queue.request(WorkKind.CHECK)
 
         if not existed:
+            # The snapshot either disappeared from the repository and is reported as missing, or its id is wrong.
             missing = self._monitor.list_missing(repository.location, ())
             if not any(summary.id == request.snapshot_id for summary in missing):
                 raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)

@@ -144,6 +144,7 @@ def _read_archive_tail(archive: Archive, end: ArchiveEnd, after: ChangePosition)
         if span.until <= after:
             break
 
+        # A gap is a range whose changes were never archived, so there is nothing to compare.
         if not span.gap:
             spans = _prepend_span(span, spans)
         for change in select_changes(archive.decode_changes(file), span, after, None, None):

@@ -208,6 +208,7 @@ class Leadership:
                 self._entry = None
                 await self._try_acquire()
                 if self._entry is None:
+                    # We no longer hold the lease. Step down, so that the next line raises CoordinatorNotLeader.
                     self._set_expiry(expires_ms=0)
                 self.check_is_leader()
                 raise
@@ -220,7 +221,8 @@ class Leadership:
                 raise
 
             if entry.value is not renewed_lease:
-                # The write was applied, but its response was lost, so the new lease version is unknown.
+                # `write` updates `entry` when it receives a response. It did not, so the write was confirmed only by
+                # reading it back, and the new lease version is unknown.
                 self._entry = None
             self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
             return written

@@ -113,6 +113,7 @@ class AlertTracker:
         for condition in conditions:
             sighting = self._sightings[condition.key, condition.severity]
             alert = self._firing.get(condition.key)
+            # A peer's error alert also covers a warning for the same condition.
             is_sent_by_peer = peer_severities.get(condition.key) in (condition.severity, Severity.ERROR)
             if alert is None and is_sent_by_peer and condition.kind not in BLINDING_KINDS:
                 # Restart the hold time. Otherwise the alert would fire here if the peer resolved it a moment earlier.

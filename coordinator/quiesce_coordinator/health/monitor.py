@@ -136,13 +136,14 @@ class HealthMonitor(ConditionsServicer):
             "diverged_archive": context.lineage_checker.load_diverged_location,
             "spaces": FreeSpaceReader(config.repositories).read_free_space,
         }
+        # These run only during a full refresh, which is less frequent.
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "repositories": self._read_repositories,
             "databases": self._read_databases,
             "staging": self._read_is_staging,
         }
 
-        # Both times are on the monotonic clock.
+        # Both times are on the monotonic clock. -inf means due immediately.
         self._next_full_refresh_s = -math.inf
         self._next_bucket_probe_s = -math.inf
         self._wake_event = asyncio.Event()
@@ -231,9 +232,13 @@ class HealthMonitor(ConditionsServicer):
         facts = {name: fact for name, fact in zip(readers, results, strict=True) if not isinstance(fact, QuiesceError)}
         read_error = next((error for error in results if isinstance(error, QuiesceError)), None)
         if read_error is not None:
+            # Make the next refresh a full one, so that a failed costly reader is retried too.
             self._next_full_refresh_s = -math.inf
         if "repositories" in facts:
+            # A receipt records that a recovery kit covers a repository. Keep the last known receipts of an unreadable
+            # repository, so that an outage does not clear the warning about an outdated kit.
             _carry_over_kit_receipts(facts["repositories"], self.state.repositories)
+        # OBSERVER stands for this coordinator.
         self.registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
 
         cluster_error = node_state.cluster_error
@@ -241,6 +246,7 @@ class HealthMonitor(ConditionsServicer):
             nodes = node_state.nodes
             replication = node_state.replication
         else:
+            # No node returned its status. Keep the last known members and role, and mark every member as failed.
             nodes = [(member, cluster_error) for member, _ in self.state.nodes]
             replication = self.state.replication
         return replace(

@@ -35,6 +35,7 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
 
     `leads` is True if the report comes from the leading coordinator.
     """
+    # Any node can provide the cluster's id and name. They are empty if no node responded.
     status = next(iter(state.statuses.values()), NodeStatus())
     return HealthReport(
         conditions=[condition.to_message() for condition in conditions[:STATUS_CONDITIONS]],

@@ -149,6 +149,7 @@ def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
 def _check_members(state: HealthState) -> Iterator[Condition]:
     """Yield conditions for nodes that are down, have a slow disk, cannot reach the leader, or are not serving."""
     if state.cluster_error is not None:
+        # `_check_cluster` reports this once, rather than for each node.
         return
     diverged = list_diverged_nodes(state)
     # A deposed leader may not know that it was replaced, so use the one with the highest term.
@@ -172,6 +173,7 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 f"Open port {silent_members[node].internal_port} of node {node} to the other nodes.",
             )
         elif node not in diverged and state.has_leader:
+            # Divergence and a missing leader have their own conditions, which explain why a node is not serving.
             yield from _check_serving(status)
             yield from _check_state_transfer(leader, node)
 
@@ -201,6 +203,8 @@ def _find_slow_disk(status: NodeStatus, *, is_silent: bool) -> Condition | None:
     """Return a condition if the node's disk is slow or hung. `is_silent` means that the leader gets no responses."""
     node = status.node_id
     disk = status.disk_latency
+    # A node cannot respond to the leader during a disk write, so a write of _SILENCING_WRITE_MS explains its silence.
+    # If the disk is not known to be slow in general, such a write is treated as hung.
     is_blocked_by_write = is_silent and disk.pending_ms >= _SILENCING_WRITE_MS
     if disk.hanging or (is_blocked_by_write and not disk.slow):
         return Condition(
@@ -254,10 +258,11 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
     if status.serving == SERVING_STATE_SERVING:
         return
     node = status.node_id
-    lease = status.lease
-    if lease.node_id == node and not lease.keep_serving:
-        # A backup takes a soft lease, so only report such a drain if it lasts unusually long.
-        if not lease.soft or status.log_time_ms - lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
+    drain_lease = status.lease
+    if drain_lease.node_id == node and not drain_lease.keep_serving:
+        # Backups routinely use soft drains, in which the node fails health checks but still answers calls. Report
+        # such a drain only if it lasts unusually long.
+        if not drain_lease.soft or status.log_time_ms - drain_lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
             yield Condition(
                 Kind.NODE_NOT_SERVING,
                 str(node),
@@ -265,7 +270,7 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
                 f"Node {node} is drained.",
                 "If the node no longer needs to be drained, return it to service.",
                 command=f"quiesce nodes undrain {node}",
-                detail=f"{lease.owner}: {lease.reason}",
+                detail=f"{drain_lease.owner}: {drain_lease.reason}",
             )
     elif not status.state_changes or status.clock_ms - status.state_changes[-1].at_ms > _MAX_CATCH_UP_MS:
         yield Condition(
@@ -367,6 +372,7 @@ def _check_versions(state: HealthState) -> Iterator[Condition]:
             detail=", ".join(f"node {node}: {status.version}" for node, status in state.statuses.items()),
         )
     elif level.held:
+        # An operator holds the level during an upgrade, so that the nodes can be rolled back to the old version.
         yield Condition(
             Kind.UPGRADE_UNFINISHED,
             "",
@@ -509,7 +515,8 @@ def _check_certificates(state: HealthState) -> Iterator[Condition]:
 
 def _check_coordinators(state: HealthState) -> Iterator[Condition]:
     """Yield conditions if no coordinator is the leader, the backup status is unreadable, or a coordinator is down."""
-    # A coordinator cannot become the leader while the cluster has no Raft leader, which `no-leader` already reports.
+    # A coordinator cannot become the leader while the cluster has no Raft leader, which `_check_cluster` reports.
+    # But if a CLI command collected the state (no `observer`), the error means that no coordinator was reachable.
     if state.leadership_error is not None and (state.has_leader or not state.observer):
         if state.observer:
             remedy = "Check the coordinator's log, and make sure that it can write to the cluster."
@@ -556,6 +563,7 @@ def _check_read_error(state: HealthState) -> Iterator[Condition]:
 def _check_policies(state: HealthState) -> Iterator[Condition]:
     """Yield conditions for missing or unreadable policies, then check each policy's backups, copies and drills."""
     if state.policies is None:
+        # The policies have not been read yet, which is different from having none.
         return
     for name, reason in state.unreadable_policies.items():
         yield Condition(
@@ -657,11 +665,13 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             detail=f"A backup was due at {format_time(schedule.find_next_ms(since_ms))}",
         )
     elif not backups.last_success_ms and not policy.paused and not failures and not policy.spec.continuous_ms:
+        # Other conditions cover a paused policy, a failed backup, and continuous backup without a snapshot.
         summary = f"Policy {name} has no snapshot yet."
         remedy = "Run its first backup now."
         yield Condition(Kind.NO_SNAPSHOT, name, _WARNING, summary, remedy, command=format_run_command(policy))
 
     if failures:
+        # A failure is only a warning until the automatic retries are used up.
         severity = _ERROR if failures > schedule.retry.attempts else _WARNING
         yield Condition(
             Kind.BACKUP_FAILED,
@@ -712,6 +722,7 @@ def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Conditi
     """Yield a condition if the policy's continuous backup is failing or lagging."""
     name = policy.spec.name
     archive = state.archive
+    # A paused policy, and an archive that has diverged from the cluster, have their own conditions.
     if archive is None or policy.paused or state.diverged_archive:
         return
     delay_ms = archive.compute_delay_ms(state.now_ms)
@@ -747,8 +758,10 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
         if not (result.failures or result.is_waiting or is_late):
             continue
 
+        # A failure is only a warning until the schedule's retry attempts are used up.
         severity = _ERROR if result.failures > schedule.retry.attempts else _WARNING
         if policy.spec.continuous_ms and not policy.is_copy_behind(repository):
+            # The newest snapshot is already there, so the problem concerns the archived changes.
             summary = f"The newest changes of policy {name} have not been copied to repository {repository}."
         else:
             summary = f"The newest snapshot of policy {name} has not been copied to repository {repository}."
@@ -790,6 +803,7 @@ def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
     else:
         is_overdue = verified_ms < now_ms - _MAX_DRILL_AGE_MS
         remedy = f"Run a drill now. To schedule weekly drills, use `quiesce policies update {name} --drill-every 7d`."
+    # Without a snapshot, there is nothing for a drill to restore.
     if is_overdue and policy.last_snapshot_id:
         if verified_ms:
             summary = f"The last restore drill of policy {name} was {format_age(now_ms - verified_ms)}."
@@ -882,8 +896,9 @@ def _describe_window_space(state: HealthState, repository: str) -> str:
 def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
     """Yield conditions if the recovery kit is missing a repository, its keys or address, or the certificate authority.
 
-    The coordinator cannot read the kit itself. It relies on the receipts that writing a kit leaves in each repository.
-    No kit is required if none was ever written and no repository is encrypted.
+    A recovery kit is the file that operators keep for restoring after a disaster. The coordinator cannot read it, but
+    writing a kit leaves a receipt in each repository. A receipt's `has_*` flags show whether that kit contains the
+    current keys, address and authority. No kit is required if none was ever written and no repository is encrypted.
     """
     statuses = [status for status in state.repositories if status.HasField("kits")]
     receipts = [receipt for status in statuses for receipt in status.kits.receipts]

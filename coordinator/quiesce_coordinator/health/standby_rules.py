@@ -48,6 +48,7 @@ def check_standby(state: HealthState) -> Iterator[Condition]:
 
     for database in state.databases:
         for index in database.indexes:
+            # With `on_primary`, the failure was replicated from the primary, and is not the standby's own.
             if index.build.failure and not index.build.on_primary:
                 name = f"{database.name}/{index.name}"
                 yield Condition(

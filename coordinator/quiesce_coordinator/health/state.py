@@ -165,7 +165,9 @@ def build_archive_status(state: HealthState) -> ArchiveStatus | None:
         status.policy = policy.spec.name
         status.repository = name
         is_complete = last_change is not None and last_change <= ChangePosition.from_message(status.archived)
+        # A diverged archive contains changes that the cluster does not, so its position does not prove completeness.
         if state.archive is not None and (state.diverged_archive or not is_complete):
+            # At least 1, because 0 would mean that no change is missing.
             status.lag_ms = max(state.archive.compute_delay_ms(state.now_ms), 1)
             if index > 0:
                 # A copy can be further behind than the archiver, so measure from when it was last up to date.

@@ -21,6 +21,7 @@ def check_upkeep(state: HealthState, other_conditions: Sequence[Condition]) -> I
     """Yield a condition for each background task that keeps failing, unless `other_conditions` already covers it."""
     reported = {condition.key for condition in other_conditions}
     for key, result in state.upkeep.failed:
+        # A task that is waiting out a repository outage does not fail, but must still be reported.
         if result.failures < MIN_FAILURES and not result.is_waiting:
             continue
         repository = _find_repository_name(state, key)

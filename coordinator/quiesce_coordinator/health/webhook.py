@@ -96,6 +96,8 @@ class Webhook:
         Cluster and webhook errors are not raised. A later call retries a failed request, with exponential backoff.
         """
         is_synced = await self._try_sync_logs(client)
+        # A follower delays new alerts so that the leader sends them first, which only helps if it can read the logs.
+        # The tracker is updated even during a backoff, because it measures how long each condition has lasted.
         now = self._clock()
         alerts = self._tracker.find_due_alerts(
             conditions,
@@ -115,6 +117,7 @@ class Webhook:
         if not alerts:
             return
 
+        # If this coordinator cannot read the cluster, the message warns that it is based on the last known state.
         is_blind = any(condition.kind in BLINDING_KINDS for condition in conditions)
         body = build_request_body(alerts, client.cluster_id or "", self._coordinator, is_blind=is_blind)
         try:
@@ -128,6 +131,7 @@ class Webhook:
         log.info("reported to the webhook", host=self._receiver.host, text=body["text"])
         self._pause_ms = _PAUSE_MS
         self._tracker.mark_sent(alerts)
+        # Publish the sent alerts, so that the other coordinators do not repeat them.
         await self._try_sync_logs(client)
 
     async def report_stop(self) -> None:

@@ -34,7 +34,8 @@ def _format_accept_command(repository: str) -> str:
 def check_windows(state: HealthState) -> Iterator[Condition]:
     """Yield the recovery window conditions for the continuous backup policy's first repository and for its copies.
 
-    If the cluster was rolled back and no longer matches its archive, only that is reported.
+    If the cluster was rolled back and no longer matches its archive, only that is reported, because it stops all
+    backups. A copy's lag is measured against the first repository, so that a slow archiver is not blamed on the copy.
     """
     if location := state.diverged_archive:
         repository = next((name for name, entry in state.inventories.items() if entry.location == location), "")
@@ -132,6 +133,7 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
     for name, inventory in state.inventories.items():
         keys = (WorkKey(kind, inventory.location) for kind in (WorkKind.CHECK, WorkKind.SCRUB))
         result = state.upkeep.get_worst(*keys)
+        # An unusable repository has a condition of its own.
         if result.failures and name not in unusable_names:
             yield Condition(
                 Kind.CHECK_FAILED,

@@ -93,6 +93,7 @@ class JobManager:
         self._handlers = {handler.store.kind: handler for handler in handlers}
         self._leadership = leadership
         self._load_repositories = load_repositories
+        # The cluster's node addresses, used only in messages.
         self._addresses = addresses
         # A pool with a single slot serves as a lock that is fair between callers.
         self._start_locks: dict[JobKind.ValueType, Pool] = {}
@@ -179,7 +180,7 @@ class JobManager:
         """Validate and store a new job, start it in the background, and return its id.
 
         If the request repeats an earlier one, return the id of the existing job instead. A job that is passed in with
-        a final state is only stored.
+        a final state is only stored, which lets the scheduler record a backup that failed before it could start.
 
         Raises:
             RequestIdReused: a different request has the same id.
@@ -200,10 +201,12 @@ class JobManager:
         await handler.prepare(job)
 
         with await self._lock_starts(job.kind):
+            # Orphans are stored as running, but have no runner here. The result lists all stored jobs of this kind.
             jobs = await self._take_over_orphans(handler)
             # Check again under the lock, in case the same request arrived concurrently.
             if earlier_id := _find_repeated_request(job, jobs):
                 return earlier_id
+            # Raises if the new job conflicts with the existing ones.
             handler.admit(job, jobs)
             job.state = job.state or JOB_STATE_RUNNING
             job.started_ms = job.ended_ms or clock_ms()
@@ -214,7 +217,7 @@ class JobManager:
     async def _record_and_run(self, job: Job, orphan: StoredDocument[Job] | None) -> None:
         """Store a job with a fenced write, and start its runner. `orphan` is its existing document in a takeover."""
         handler = self._handlers[job.kind]
-        self._check_runs_jobs()
+        self._raise_unless_leading()
         with contextlib.ExitStack() as resources:
             handler.hold_resources(job, resources)
             try:
@@ -228,10 +231,10 @@ class JobManager:
                 raise
             if is_running(job):
                 # If `_abandon_jobs` ran during the write, nothing would ever stop a runner that starts now.
-                self._check_runs_jobs()
+                self._raise_unless_leading()
                 self._start_runner(handler, document, resources.pop_all())
 
-    def _check_runs_jobs(self) -> None:
+    def _raise_unless_leading(self) -> None:
         if self._is_stopping or not self._is_leading:
             raise self._leadership.build_not_leading_error()
 
@@ -248,7 +251,8 @@ class JobManager:
             runner.feed.close()
             resources.close()
             if is_running(runner.visible_job):
-                # The job is unfinished. The coordinator that took it over may already have lost the leadership again.
+                # The runner stopped early, for example because another coordinator took the job over. That coordinator
+                # may have lost the leadership again, so look for running jobs that have no runner (orphans).
                 self._may_have_orphans.set()
             else:
                 for callback in self._end_listeners:
@@ -335,7 +339,7 @@ class JobManager:
         """
         job = await self.find_job(job_id)
         if is_running(job) and self.find_runner(job_id) is None:
-            # The job runs elsewhere, or is an orphan. If this coordinator is the leader, take it over now.
+            # The job runs elsewhere, or its coordinator stopped. If this coordinator is the leader, take it over now.
             await self.wait_ready()
             with await self._lock_starts(job.kind):
                 await self._take_over_orphans(self._handlers[job.kind])
@@ -352,7 +356,7 @@ class JobManager:
 
         if is_running(job):
             # Raise an error, because the caller would interpret a normal end of the stream as a finished job.
-            self._check_runs_jobs()
+            self._raise_unless_leading()
             raise JobTakenOver(job_id=job_id)
 
     async def _abandon_jobs(self) -> None:

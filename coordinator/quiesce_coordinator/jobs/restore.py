@@ -104,6 +104,7 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
         raise InvalidRequest(detail=f"all nodes must be configured with the same cluster_id, but found {names}")
 
     if restored:
+        # Raises unless all nodes that hold data come from one unfinished restore.
         _adopt_earlier_restore(survey, restored)
     can_finish_earlier_restore = bool(restored and survey.waiting)
     if survey.errors and not can_finish_earlier_restore:

@@ -226,7 +226,7 @@ class JobRunner:
             except (StaleVersion, UnknownRecord):
                 raise JobTakenOver(job_id=job.id) from None
             except QuiesceError as error:
-                # Retries need no limit, because a coordinator that cannot write loses its lease and abandons its jobs.
+                # Retries need no limit. A coordinator that cannot write loses the leadership and abandons its jobs.
                 log.warning("could not store the state of a job; retrying", job=job.id, error=error.message())
                 await asyncio.sleep(_WRITE_RETRY_S)
                 continue

@@ -143,6 +143,7 @@ class Cron:
 
         best_ms: int | None = None
         while True:
+            # A wall time is normally due once, but DST can skip it (no due times) or repeat it (two, ascending).
             due_times = self._resolve_due_times(next(wall_times), zone)
             if best_ms is not None and (not due_times or due_times[-1] < best_ms):
                 return best_ms

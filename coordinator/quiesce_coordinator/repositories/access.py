@@ -399,6 +399,7 @@ class RepositoryHandle:
                 actual, kits = await self._probe_repository()
             except RepositoryMissing:
                 if expected.id:
+                    # The cluster has recorded an id for this address, so the repository used to exist.
                     raise self._build_lost_error(expected) from None
                 repository_address = parse_repository_address(self.address_with_profile)
                 status.expected.encrypted |= needs_encryption(repository_address)
@@ -458,7 +459,8 @@ class RepositoryHandle:
 
         is_known = bool(self.expected_protection.id)
         if isinstance(result, RepositoryMissing) and is_known and not probe.done():
-            # The repository may have been created or mounted since, so suggesting `repository init` would be dangerous.
+            # "Missing" is the previous probe's result, and the repository may have been created or mounted since.
+            # Report a stall instead, because that error's advice to run `repository init` would be dangerous.
             raise RepositoryStalled(repository=self.location, seconds=f"{_PROBE_WAIT_S:g}")
         if isinstance(result, QuiesceError):
             raise result
@@ -513,7 +515,12 @@ class RepositoryHandle:
         repositories = self._known.to_manifest_documents()
 
         def write_manifest() -> None:
-            """Check the draft's lease epoch, add the fields that only the coordinator knows, and publish it."""
+            """Add the fields that only the coordinator knows to the draft manifest, and publish it.
+
+            A draft that was made under another drain lease (epoch) is refused. The snapshot is dated by the wall
+            clock if `taken_ms` is known, because the Raft log's time stays ahead after a clock error. The log time is
+            stored separately, because it links the snapshot to the archive.
+            """
             manifest = msgspec.structs.replace(decode_draft(draft), **origin.lineage_fields)
             position = manifest.log_position
             if position.epoch != epoch:

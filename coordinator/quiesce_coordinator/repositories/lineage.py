@@ -254,12 +254,14 @@ class LineageChecker:
         Returns:
             The accepted snapshots, and whether an archive had diverged.
         """
-        # This call is only made to record a divergence that has not been noticed yet.
+        # If the archive has diverged, `check_archive` records that in the cluster before it raises. Only the record is
+        # needed here, so that the decisions loaded below include it.
         with contextlib.suppress(ArchiveDiverged):
             await self.check_archive(repository)
         lineage, conflicts = await self._find_repository_conflicts(repository)
         window = await repository.run(compute_window)
         known = await self.load_decisions()
+        # Also accept the snapshots of related clusters that ran in parallel with this one.
         conflicts += await repository.run_blocking(lambda: known.list_unaccepted_snapshots(window, lineage))
 
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}

@@ -73,25 +73,31 @@ class StatementSearch:
             return await repository.find_manifest(snapshot_id, request.source_cluster, lineage), None
 
         async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> tuple[Manifest, ResolvedTarget | None]:
+            """Search the archive. `live_log` is the running cluster's timeline id and change log status, if known.
+
+            It can prove that nothing changed after the last archived change, so that a later time is restorable too.
+            """
             options = {"lineage": lineage, "database": request.database, "live_log": live_log}
             return await repository.in_lane(Lane.SEARCHES).run(
                 lambda opened: find_point(opened, snapshot_id, request.source_cluster, target, **options)
             )
 
         try:
-            return await resolve(None)
+            return await resolve(live_log=None)
         except QuiesceError as error:
             if not is_error(error, reasons.outside_recovery_window):
                 raise
+            # `time_ms` is 0 if the target is not a time.
             may_be_archived_soon = target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS
             if may_be_archived_soon:
                 with suppress_errors(
                     reasons.change_log_off, reasons.no_archive, reasons.archive_behind, ArchiveDiverged
                 ):
                     timeline_id = await self._lineage_checker.check_archive(repository)
+                    # Once the log's clock has passed the target, no new change can be dated before it.
                     await self._wait_for_log_time(target.time_ms)
                     change_log = await self._wait_for_archive(repository, timeline_id, target.time_ms)
-                    return await resolve((timeline_id, change_log))
+                    return await resolve(live_log=(timeline_id, change_log))
             raise
 
     async def _wait_for_log_time(self, time_ms: int) -> None:
@@ -115,6 +121,7 @@ class StatementSearch:
         warnings = []
         timeline_id = await self._lineage_checker.fetch_timeline_id()
         try:
+            # A promoted standby archives nothing until its policy is resumed, so waiting would be pointless.
             if not await self._is_paused_since_promotion(await self._fetch_change_log()):
                 await self._wait_for_archive(repository, timeline_id, request.until_ms)
         except QuiesceError as error:
@@ -122,9 +129,11 @@ class StatementSearch:
                 raise
             warnings.append(error.message())
 
+        # Stop a statement search well before the timeout, so that it can still return a partial result.
+        search_s = _HISTORY_S / 2
         timeout = reasons.history_timeout(seconds=_HISTORY_S)
         response = await self._search(
-            repository, timeline_id, lambda chain: read_history(chain, request, _HISTORY_S / 2), _HISTORY_S, timeout
+            repository, timeline_id, lambda chain: read_history(chain, request, search_s), _HISTORY_S, timeout
         )
         response.warnings.extend(warnings)
         return response

@@ -150,7 +150,8 @@ class Failover:
                 sentences = [f"it has reached position {reached} of {target}.", *failures]
                 raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
 
-        # Check this last, so that an operator who decides to skip the damaged file loses nothing else.
+        # An empty digest means that the last file is damaged, so prefer a repository in which it is intact. Check this
+        # after catching up, so that an operator who decides to skip the damaged file loses nothing else.
         last_end = max(self.archive_ends.values(), key=lambda end: (end.number, bool(end.digest)))
         if not last_end.digest:
             raise reasons.standby_not_ready(detail=f"the last change file, number {last_end.number}, is damaged")

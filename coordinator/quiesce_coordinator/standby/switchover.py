@@ -221,11 +221,13 @@ class StandbyService(StandbyServicer):
     async def _fail_over(self, replication: Replication, request: PromoteRequest) -> list[str]:
         """Promote this standby without its primary: catch up, claim the succession, promote, and fence the primary.
 
-        Return the warnings for the operator.
+        The claim ensures that only one standby succeeds the primary. Fencing writes promotion markers to the
+        repositories, which stop the old primary when it reads them. Return the warnings for the operator.
         """
         failover = self._create_failover(
             replication=replication, allow_obsolete=request.allow_obsolete, wait_s=request.wait_ms / 1000
         )
+        # Raises if another cluster has already replaced the primary, so a dry run detects that too.
         await failover.survey_repositories()
         if request.dry_run:
             return failover.warnings
@@ -233,7 +235,7 @@ class StandbyService(StandbyServicer):
         if not request.without_catch_up:
             deadline_s = time.monotonic() + failover.wait_s
             await failover.catch_up(deadline_s)
-            # All changes are applied, so this only waits for unique indexes to be built.
+            # All changes are applied. Position 0 is always reached, so this only waits for unique indexes to be built.
             remaining_ms = round((deadline_s - time.monotonic()) * 1000)
             await self._wait_for_catch_up(ChangePosition(0), remaining_ms)
 
@@ -296,7 +298,8 @@ class StandbyService(StandbyServicer):
                 raise reasons.role_change_refused(detail=detail)
 
             if successor_id == own_id:
-                # Another standby may be in a failover, which writes its marker only at the end.
+                # Winning the marker is not enough, because a standby in a forced failover writes its marker only at
+                # the end. It claims the succession first, so compete for that claim too.
                 successor_id = markers.claim_succession(own_id)
             if successor_id != own_id:
                 raise reasons.standby_was_promoted(cluster_id=successor_id)

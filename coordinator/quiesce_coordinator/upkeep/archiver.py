@@ -154,6 +154,7 @@ class Archiver:
             ArchiveDiverged: the archived changes do not match the cluster's.
         """
         end = await self._call_repository(lambda: self._find_end(archive))
+        # The cluster's change log contains every change after this position.
         complete_after = ChangePosition.from_message(self._change_log.complete_after)
         if end is not None and end.position >= complete_after:
             read = self._call_repository
@@ -162,8 +163,8 @@ class Archiver:
             self._batch = _Batch(end.position, end.time_ms)
             return end, self._watch_for_archive(archive, end.position)
 
-        # A full change log keeps dropping its oldest changes, so start at its end. No snapshot exists to apply the
-        # skipped changes to, so no restore could use them.
+        # A trimmed change log is full and keeps dropping its oldest changes, so start at its end. Skipping the rest
+        # loses nothing, because no snapshot exists that a restore could apply those changes to.
         is_trimmed = complete_after > self._enabled_at
         start = await fetch_log_end(self._client, self._task.cluster_id) if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)

@@ -125,7 +125,8 @@ class Copier:
         """Yield work items that copy snapshots and change files, for each target of each active policy.
 
         An item runs immediately when its `inputs` change. They include the last snapshot id, so an operator can end
-        the backoff after a repair by running a backup.
+        the backoff after a repair by running a backup. Change files are also copied periodically, and a failing
+        copy of them is retried every `probe_ms` regardless of the backoff.
         """
         for policy in policies:
             if policy.paused:
@@ -232,6 +233,7 @@ class Copier:
             copy_pins(original, copy, context.clock())
             with contextlib.suppress(UnknownSnapshot):
                 return _CopyStep(copied_index=original.read_manifest(policy.last_snapshot_id).log_position.index)
+            # The policy's last snapshot is not in the source, so keep the index from the previous copy.
             return _CopyStep(copied_index=state.index)
 
         count = 0

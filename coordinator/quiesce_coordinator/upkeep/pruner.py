@@ -430,6 +430,7 @@ class Pruner:
         Deletions that the storage rejects are collected in a Deleter and raised at the end, so that one undeletable
         object does not block the rest.
         """
+        # If this repository is a copy, first give it the source's pins, so that pinned snapshots are kept here too.
         await self._copy_pins_to_target(policy.spec.repository, name)
         repository = self._context.get_repository(name)
         decisions = await self._plan_repository(name, policy, now_ms)

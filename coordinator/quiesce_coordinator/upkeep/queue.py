@@ -168,6 +168,7 @@ class WorkQueue:
     async def _plan(self, planners: Sequence[Planner]) -> None:
         """Reconcile the queue with the items that the planners currently return, and store the failures."""
         if not self._entries:
+            # The queue is empty, as it is when this coordinator has just become the leader.
             # Inherit the previous leader's failures, so that a coordinator failover does not clear an alarm.
             results = await self.load_results()
             self._failed = {key: result._replace(is_waiting=False) for key, result in results.failed if result.failures}

@@ -251,8 +251,9 @@ class RepositoryMonitor:
     async def _check_window(self, watch: _Watch, entry: StoredDocument[RepositoryInventory] | None) -> None:
         """Scan a repository, store its snapshot inventory and recovery window, and start any follow-up work.
 
-        The follow-up work is a new backup if the latest state cannot be restored, and the next step of the scrub.
-        `watch` is the repository's in-memory state. `entry` is the inventory that the previous check stored, if any.
+        The follow-up work is a new backup if the latest state cannot be restored, and the next step of the scrub,
+        which gradually reads all objects to detect damage. `watch` is the repository's in-memory state. `entry` is
+        the inventory that the previous check stored, if any.
         """
         # Read the policies before the repository, so that a snapshot published in between does not appear lost.
         all_policies = await self._context.policies.load_policies()
@@ -269,6 +270,8 @@ class RepositoryMonitor:
             watch.groups = sum(len(outline.numbers) for outline in outlines) / GROUP_FILES
             inventory = self._build_inventory(watch, entry, window, policies, history)
 
+            # A trial cluster descends from this cluster without having replaced it. Write a marker to show that this
+            # cluster kept running, unless it was itself restored and has not resumed any of these policies.
             rule = LineageRule(window)
             if not all(policy.is_paused_since_restore for policy in policies):
                 with warn_on_error("could not record a trial cluster in the repository", QuiesceError):
@@ -311,11 +314,15 @@ class RepositoryMonitor:
         """Compare the snapshots in `window` with the previous inventory, `entry`, and return the new inventory.
 
         `policies` are the policies that use the repository. This reads the repository, so it must run in a thread.
+
+        In the result, `missing` contains the snapshots that disappeared without being deleted by Quiesce, and `lost`
+        contains each policy's last snapshot if it is absent for any reason.
         """
         repository = window.repository
         if entry is not None and entry.value.repository_id == repository.id:
             previous = entry.value
         else:
+            # This is the first check, or a different repository now has this address.
             previous = RepositoryInventory(watch.location, repository.id, present=[], missing={})
 
         present_ids = {manifest.snapshot_id for manifest in window.manifests} | window.damaged_manifests.keys()
@@ -448,8 +455,10 @@ class RepositoryMonitor:
     async def _heal_and_scrub(self, watch: _Watch) -> None:
         """Scrub the next portion of a repository, and copy any lost objects again from its source repositories.
 
-        This uses the results of the preceding check, and can take minutes. If the scrub's findings changed or
-        something was repaired, it requests a new check to update the status.
+        Scrubbing reads objects to detect damage. Each object is scheduled at a fixed time in the scrub period, so a
+        portion is a time interval. This consumes the results of the preceding repository check, and is postponed if
+        there are none. It can take minutes. If the scrub's findings changed or something was repaired, it requests a
+        new check to update the status.
         """
         if watch.scrub_input is None:
             raise WorkPostponed

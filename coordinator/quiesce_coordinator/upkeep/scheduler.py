@@ -317,8 +317,9 @@ class Scheduler:
     async def _start_backup(self, policy: BackupPolicy) -> None:
         """Start the job for a policy's pending backup, once a probe of its repository has finished.
 
+        Only one backup runs at a time, so without the probe, a hung repository would delay all other backups.
         While the probe is running, do nothing: it wakes the scheduler when it is done. If the repository turns out
-        to be unresponsive, the job is stored as already failed.
+        to be unresponsive, the job is stored as already failed, and the scheduler is woken to record that result.
         """
         spec = policy.spec
         request = CreateBackupRequest(
@@ -329,7 +330,7 @@ class Scheduler:
             drain=spec.drain,
         )
         runs = policy.backups
-        probe = await self._probe_repository(policy)
+        probe = await self._get_or_start_probe(policy)
         if not probe.done():
             return
 
@@ -344,7 +345,7 @@ class Scheduler:
         if stall is not None:
             self.wake()
 
-    async def _probe_repository(self, policy: BackupPolicy) -> asyncio.Task[RepositoryUnusable | None]:
+    async def _get_or_start_probe(self, policy: BackupPolicy) -> asyncio.Task[RepositoryUnusable | None]:
         """Return the repository probe for the policy's pending backup, starting it if necessary.
 
         Only one backup runs at a time, so a job that waited for a hung repository would delay all other backups.

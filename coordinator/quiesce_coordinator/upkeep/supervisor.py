@@ -181,7 +181,7 @@ class ArchiveSupervisor:
             await self._run_archiver()
         finally:
             publisher.cancel()
-        # A clean exit is not a success. Keep the last error until the next archiver writes a file.
+        # Returning would count as a success and clear the last error, which must stay until an archiver writes a file.
         raise WorkPostponed
 
     async def _turn_off(self) -> None:
@@ -222,7 +222,7 @@ class ArchiveSupervisor:
         self._leadership.check_is_leader()
         repository = self._context.get_repository(self._state.location)
         # Enable the change log first, so that changes are retained even while the repository is unreachable.
-        await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
+        await self._await_and_compare_clocks(self._client.admin.set_change_log(enabled=True))
         if await self._context.lineage_checker.fetch_timeline_id() != self._state.timeline_id:
             # The loaded state belongs to a timeline that the cluster is no longer on.
             return
@@ -248,7 +248,7 @@ class ArchiveSupervisor:
             await self._context.lineage_checker.record_divergence(self._state.timeline_id, repository.location)
             raise
 
-    async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:
+    async def _await_and_compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:
         """Await a command, and use the timestamp in its response to detect whether the node clocks are behind ours."""
         sent_ms = clock_ms()
         change_log = await command
@@ -304,7 +304,9 @@ class ArchiveSupervisor:
         if position is not None and position != self._reported:
             # The next archiver turns the change log on again.
             with suppress_errors(reasons.change_log_off):
-                await self._compare_clocks(self._client.admin.report_archived(WatchToken(state.cluster_id, position)))
+                await self._await_and_compare_clocks(
+                    self._client.admin.report_archived(WatchToken(state.cluster_id, position))
+                )
             self._reported = position
             hit_failpoint("archive.reported")
         await self._states.store_single(state)

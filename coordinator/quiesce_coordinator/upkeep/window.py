@@ -83,6 +83,9 @@ def assess_window(previous: WindowState, timeline: Timeline, requirement: Window
     The "current ranges" are the part of the window that is restorable without a break up to the end of the archive.
     The baseline is where they started when the window was last healthy. It follows their start as long as nothing
     required is lost, so a baseline that stays behind indicates a loss.
+
+    The result has a `gap` if changes are missing from the archive, or a `loss` if a period cannot be restored for
+    another reason, such as a clock error. It stores the baseline as `promised_start`.
     """
     current_ranges = _list_current_ranges(timeline)
     start = None

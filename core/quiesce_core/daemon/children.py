@@ -173,9 +173,9 @@ class Child(Generic[Report]):
             async with asyncio.timeout(self._timeout_s):
                 report = await self._read_report()
         except TimeoutError:
-            raise self._log_failure(f"made no progress for {format_duration(self._timeout_s or 0)}") from None
+            raise self._log_and_build_failure(f"made no progress for {format_duration(self._timeout_s or 0)}") from None
         except (ValueError, msgspec.DecodeError) as error:  # includes lines over the limit
-            raise self._log_failure("sent an invalid report", str(error)) from error
+            raise self._log_and_build_failure("sent an invalid report", str(error)) from error
         self._timeout_s = self._silence_s
         return report
 
@@ -237,14 +237,14 @@ class Child(Generic[Report]):
                 case ChildError(reason, fields):
                     raise reasons.build_error_from_reason(reason, fields)
                 case ChildCrash(origin, text):
-                    raise self._log_failure(f"failed with {origin}", text)
+                    raise self._log_and_build_failure(f"failed with {origin}", text)
 
         await self._wait_for_exit(_EXIT_TIMEOUT_S)
         code = self._process.returncode
         last_line = self._output.decode(errors="replace").strip().rpartition("\n")[2]
-        raise self._log_failure("exited" if code is None else describe_exit_code(code), last_line)
+        raise self._log_and_build_failure("exited" if code is None else describe_exit_code(code), last_line)
 
-    def _log_failure(self, outcome: str, excerpt: str = "") -> ChildFailed:
+    def _log_and_build_failure(self, outcome: str, excerpt: str = "") -> ChildFailed:
         """Log a failure and return the error to raise. `outcome` is a verb phrase, and `excerpt` quotes the child."""
         output = self._output.decode(errors="replace")
         if self._program.may_quote_records:

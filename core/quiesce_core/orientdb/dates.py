@@ -95,6 +95,7 @@ class DateConverter:
         for name, value in values_by_name.items():
             if name.startswith("@"):
                 continue
+            # JsonNumber is a subclass of str, but is never a date string.
             if not isinstance(value, str) or isinstance(value, JsonNumber):
                 values_by_name[name] = self._convert_nested_dates(value, f"{path}{name}")
                 continue
@@ -103,7 +104,7 @@ class DateConverter:
             date_ms = parse_date_ms(value, self.zone) if has_date_type else None
             if date_ms is not None:
                 values_by_name[name] = JsonNumber(date_ms)
-                codes.setdefault(name, "t")
+                codes.setdefault(name, "t")  # OrientDB's type code for DATETIME
                 self.converted_count += 1
                 continue
 

@@ -103,6 +103,7 @@ async def export_database(
         report.bytes_out = file.bytes_out
         return report
     finally:
+        # Does not remove a file that was published.
         file.discard()
 
 
@@ -131,6 +132,7 @@ class _ScanWriter:
         self._invalid_listed: list[str] = []
         self._counts_by_cluster: dict[int, int] = {}
         self._cluster_names = self._layout.cluster_names
+        # The id of the record cluster being written, or -1 before the first record.
         self._current_cluster = -1
         self._record_count = 0
         self._formatter = self._write_header()
@@ -207,6 +209,7 @@ class _ScanWriter:
                 record = Record(cluster=cluster, position=position, version=1, kind=_DOCUMENT, body=body)
                 text = format_record(record, layout.flat_rids, layout.id_mapper)
                 self._write_records(self._separator + text, [(cluster, 1)])
+            # An id past the maximum reports all remaining record clusters as finished.
             self._report_finished_clusters(MAX_CLUSTER_ID + 1)
         self._file.write(layout.format_footer())
 

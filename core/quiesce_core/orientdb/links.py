@@ -86,6 +86,7 @@ class LinkTypeAnnotator:
         `class_name` is the class to assume if the document has no `@class`.
         """
         if self._has_all_types:
+            # Quiesce wrote this file, so no link type is missing.
             return fields
         values_by_name: dict[str, Any] = dict(fields)
         field_types = values_by_name.get("@fieldTypes", "")

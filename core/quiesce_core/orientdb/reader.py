@@ -480,6 +480,7 @@ class ExportReader:
             else:
                 yield self._read_section(name)
             scanner.section = f"(after {name})"
+            # "" is the end of the file, which the next iteration reports as a truncated export.
             if scanner.peek() not in {",", "}", ""}:
                 scanner.raise_malformed("expected a comma or the end of the export")
 

@@ -168,6 +168,7 @@ def survey_export_incrementally(
         if on_skip:
             on_skip(SkippedRecord("records", rid, offset, str(error)))
 
+    # Only a merge accepts records without an id, and infers from `@class` which class owns a record cluster.
     new_ids = TemporaryRidAllocator() if survey.allocates_ids else None
     on_malformed = skip_malformed_record if on_skip else None
     with ExportReader(survey.path, on_malformed=on_malformed, new_ids=new_ids) as reader:

@@ -181,6 +181,7 @@ class LinkChecker:
                 self.resolved += 1
             else:
                 has_missing_target = True
+        # The byte search misses a record id that is written with JSON escapes.
         may_have_escaped_ids = b"\\u00" in body and _ESCAPED_RID_CHARACTER.search(body) is not None
 
         all_resolved = candidates and not has_missing_target and not may_have_escaped_ids

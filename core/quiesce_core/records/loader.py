@@ -79,9 +79,9 @@ async def load_records(
             if not batch:
                 break
             while len(writes) >= window:
-                await _wait_for_writes(writes, len(writes) - 1)
+                await _wait_for_writes(writes, max_in_flight=len(writes) - 1)
             writes.add(asyncio.create_task(write_and_report(batch)))
-        await _wait_for_writes(writes, 0)
+        await _wait_for_writes(writes, max_in_flight=0)
     finally:
         for write in writes:
             write.cancel()

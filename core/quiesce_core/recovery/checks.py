@@ -167,7 +167,12 @@ class DraftChecker:
         return [field.name for field in self._schema.indexes[index_name].fields]
 
     def _find_problem(self, change: PlannedChange) -> str:
-        """Return why the changed record cannot be stored in its record cluster, or an empty string if it can."""
+        """Return why the changed record cannot be stored in its record cluster, or an empty string if it can.
+
+        `before` is None if the change creates the record, and `after` is None if it deletes it. `plan` describes the
+        class that owns the record cluster, if any. An import can store records that do not match that class, so an
+        existing record may keep such a mismatch.
+        """
         rid, _, before, after = change
         if rid.cluster not in self._schema.clusters:
             return "its class has since been dropped"
@@ -200,6 +205,7 @@ class DraftChecker:
         rid, _, before, after = change
         plan = self._schema.get_cluster_plan(rid.cluster)
         if plan is None or plan.read_fields is None or (before is not None and before.kind is RecordKind.BLOB):
+            # No rule applies: there is no class, the class has no indexed or constrained fields, or this is a blob.
             return
         positions = plan.field_positions
         old_values = None if before is None else plan.read_fields(before.body)[1]
@@ -215,6 +221,7 @@ class DraftChecker:
             self._add_obstacle(rid, detail.format_map(error.fields), [error.fields["property"]])
             return
 
+        # Nodes limit the estimated work (the "price") of computing one record's index keys.
         states = (state for state in (old_values, new_values) if state is not None)
         if any(plan.prices.price_keys(state, STORED_KEYS_WORK) > STORED_KEYS_WORK for state in states):
             self._add_obstacle(rid, "it has too many index keys for one write; drop some indexes of its class first")

@@ -69,6 +69,7 @@ async def recover_database(
     if existing is not None and not request.replace:
         raise reasons.recovery_target_exists(database=target)
 
+    # A dry run needs this too, because the constructor raises if the source database is missing or incomplete.
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     if not request.dry_run:
         await copy.fill_hidden_database()
@@ -158,6 +159,7 @@ class _DatabaseCopy:
             )
 
         self._attempt.report_progress("publish")
+        # Raises if the job has ended, or if a later attempt has taken it over.
         await self._attempt.check_ownership()
         hit_failpoint("recovery.publishing")
         try:

@@ -151,6 +151,7 @@ def _add_statements(
         until_ms=request.until_ms or None,
         min_records=request.min_records,
     )
+    # Fetch one extra statement to find out whether there are more.
     statements = list_statements(chain, selection, limit + 1, stop_at_deadline)
     if statements:
         response.statements.extend(map(_explain_statement, statements[:limit]))
@@ -364,7 +365,8 @@ def _iterate_versions(
         if snapshot.log_position.time_ms < request.since_ms:
             return
         if record is not None and not is_continuation and not request.user:
-            # The write that produced the snapshot's version is unknown, so report that version as "found".
+            # No earlier replay leads up to this snapshot, so the write that produced its version is unknown. Report
+            # that version as "found". Its author is unknown too, so it never matches a user filter.
             message = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 
@@ -403,6 +405,7 @@ def _follow_record(
             replay.apply_row(columns, row)
             is_hidden = True
         elif _relinks_large_vertex(columns, row):
+            # Only the links changed, and the vertex is too large to rebuild and compare for every such change.
             replay.apply_row(columns, row)
             yield _describe_link_change(change, columns, row, replay)
         else:

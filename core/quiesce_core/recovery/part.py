@@ -103,14 +103,14 @@ async def recover_part(
 
     members = (await client.admin.members()).proto
     lineage = Lineage.from_member_list(members)
-    _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
+    _raise_if_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
     try:
         live_schema = CompiledSchema(await client.raw.get_definition(name))
     except UnknownDatabase:
         raise reasons.part_of_other_database(
             database=request.database, detail=f"the cluster has no database `{name}`"
         ) from None
-    _refuse_other_database(request, part_schema.find_identity_problem(old_schema, live_schema))
+    _raise_if_other_database(request, part_schema.find_identity_problem(old_schema, live_schema))
 
     live = LiveDatabase(client, live_schema, derive_recovery_id(attempt.job_id))
     is_same_cluster = manifest.cluster_id == lineage.cluster_id
@@ -122,7 +122,7 @@ async def recover_part(
         return await recovery.apply_tasks()
 
 
-def _refuse_other_database(request: RecoverRequest, problem: str) -> None:
+def _raise_if_other_database(request: RecoverRequest, problem: str) -> None:
     if problem:
         raise reasons.part_of_other_database(database=request.database, detail=problem)
 
@@ -163,8 +163,8 @@ class PartRecovery:
         self._writer = PartWriter(live, sheet, self.rules, attempt, version_jump=version_jump)
         self._schema_changes: list[SchemaChange] = []
         self._has_changed_schema = False
-        # A statement that took several writes is also undone in steps, because one large write would delay all
-        # clients, and would rarely succeed on busy records.
+        # Start out with one atomic write, except to undo a statement that itself took several writes (`had_steps`).
+        # A write of that size would delay all clients, and would rarely succeed on busy records.
         self._is_atomic = not request.undo.resolved.had_steps
         self._dangling_links = 0
 
@@ -183,7 +183,7 @@ class PartRecovery:
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
         problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
-        _refuse_other_database(self._request, problem)
+        _raise_if_other_database(self._request, problem)
 
     async def apply_tasks(self) -> RecoveryReport:
         """Draft and check the changes for the worksheet's tasks. Then write them or, in a dry run, report them."""
@@ -323,14 +323,14 @@ class PartRecovery:
         Raises:
             AtomicWriteContended, RecoveryContended: too many consecutive attempts made no progress.
         """
-        # Recovered records get a minimum version (the floor), by which a repeated run recognizes them. An undo
-        # needs none, because it finds its earlier writes in the archive.
+        # Recovered records get a minimum version (the floor), by which a repeated run recognizes them. It is 0 until
+        # it has been saved. An undo needs none, because it finds its earlier writes in the archive.
         if not (self.rules.is_undo or self._attempt.version_floor):
             await self._save_version_floor()
 
         failed_drafts = 0
         while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
-            needed_count = self._sheet.count_needed()
+            unwritten_tasks = self._sheet.count_needed()
             may_fall_back = self._is_atomic and self._request.allow_steps
             max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS
             try:
@@ -340,7 +340,7 @@ class PartRecovery:
                     raise
                 self._is_atomic = False
             except DraftOutdatedError:
-                has_progressed = self._sheet.count_needed() != needed_count
+                has_progressed = self._sheet.count_needed() != unwritten_tasks
                 failed_drafts = 0 if has_progressed else failed_drafts + 1
                 if may_fall_back and failed_drafts == max_attempts:
                     self._is_atomic = False

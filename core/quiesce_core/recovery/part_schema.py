@@ -86,10 +86,12 @@ def plan_missing_schema(
         used_names.add(to_lower_case(name))
         changes += (
             SchemaChange(create_cluster=RecordCluster(id=cluster_id, name=name)),
+            # Old links may still point to the ids that were in use, so new records must not get them.
             SchemaChange(
                 reserve_ids=ReserveIds(cluster=cluster_id, next_position=old.clusters[cluster_id].next_position)
             ),
-            # After this change, the nodes accept definitions that only imports may create, such as full-text indexes.
+            # Publishing marks this batch of changes as an import. Only then do the nodes accept old definitions that
+            # ordinary clients may not create, such as full-text indexes.
             SchemaChange(publish_cluster=name),
         )
         owner = old.owners.get(cluster_id)

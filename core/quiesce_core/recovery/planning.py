@@ -224,7 +224,8 @@ def _iterate_task_ids(task: PartTask, live: Mapping[RID, RawRecord], rules: Plan
     current = live.get(rid)
     if current is None:
         return
-    # A task attaches an edge to both live ends. Its effect must not depend on whether other tasks read them.
+    # Recovering an edge adds it to the edge lists of its current ends. Request them here, so that the result does
+    # not depend on whether another task happened to read them.
     yield from graph.find_ends(current).values()
 
     # With `overwrite`, deleting a vertex also deletes its edges, which modifies its neighbours.
@@ -364,7 +365,7 @@ class _WritePlanner:
         """
         # Maps each field to revert to the id of a later statement that also changed it, or to 0.
         writers = reversal.field_writers
-        # Never replace a field that now holds edges.
+        # Never replace a field that is now one of the vertex's edge lists (bags), because that would detach its edges.
         has_edge_writes = any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers)
         vertex = self._get_vertex(current.rid) if has_edge_writes else None
         names = [name for name in writers if vertex is None or name not in vertex.bags]
@@ -372,12 +373,14 @@ class _WritePlanner:
         def list_different(left: RawRecord, right: RawRecord) -> list[str]:
             return [difference.name for difference in compare_fields(left, right, names)]
 
-        # The target is the old record plus all later writes. Writes that are not archived yet show only in `current`.
+        # The target is the old record plus all later writes. `reversal` covers only the archived ones, so any
+        # difference between `current` and the last archived version (`latest`) is a later write too.
         target = old if reversal.with_later_values is None else reversal.with_later_values
         unarchived_names = list_different(current, reversal.latest)
         target = copy_fields(target, current, unarchived_names)
 
-        # Even a later write of the old value is a conflict: an account may have passed on money received by mistake.
+        # A later write conflicts even if it assigned the old value again. For example, a balance is back at its old
+        # value after the account has passed on money that it received by mistake.
         conflicts = [name for name in names if writers[name] or name in unarchived_names]
         if conflicts:
             detail = f"{_describe_writer(writers[conflicts[0]])} changed {_format_names(conflicts)}"

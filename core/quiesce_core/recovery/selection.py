@@ -61,6 +61,9 @@ class PartSelector:
     async def select_records(self, selection: RecoverySelection) -> None:
         """Add a task for each record that the user selected: by id, by condition, or as part of a whole class.
 
+        Records selected by id or condition are queued in the worksheet, and then loaded from the snapshot together.
+        Whole classes are scanned instead. `depth` counts the links followed from a selected record, so it is 0 here.
+
         Raises:
             NotInSnapshot: a selected class or record is not in the snapshot.
             InvalidStatement, ...: the condition cannot be evaluated.

@@ -278,7 +278,7 @@ class RecordTrace:
 
     def _trace_bag(self, bag: Counter[RID], change: FieldLinks, author: VersionAuthor) -> None:
         """Trace the links that a change adds to and removes from a bag, and update `bag` accordingly."""
-        self._record_writer(author)
+        self._update_last_writer(author)
         differences = Counter(map(RID, change.added))
         differences.subtract(map(RID, change.removed))
         for target, added in differences.items():
@@ -309,18 +309,20 @@ class RecordTrace:
             self.first = version if previous is None else previous
             self.latest = self.first
             self.is_created = previous is None
-        self._record_writer(author)
+        self._update_last_writer(author)
 
         if previous is None or version is None:
             self._trace_existence(previous, version, author)
 
         if version is not None and self.latest is not None:
-            # After a creation, fields have no old values to revert to. Recovering what others deleted is a creation.
+            # Undoing a creation deletes the record, so its fields need no tracing. That also applies if the selected
+            # statement brought back a record that another statement had deleted.
             is_selected_creation = author.is_selected and previous is None and self._has_creation_to_undo()
             if not is_selected_creation:
                 self._trace_fields(self.latest, version, author, graph)
             self.latest = version
 
+        # Edge changes by other statements matter only once a selected statement has changed some link.
         if author.is_selected or self.links:
             old_links = count_links(previous, graph)
             new_links = count_links(version, graph)
@@ -328,7 +330,7 @@ class RecordTrace:
             for link in changed_links:
                 self._trace_link(link, old_links[link], new_links[link] - old_links[link], author)
 
-    def _record_writer(self, author: VersionAuthor) -> None:
+    def _update_last_writer(self, author: VersionAuthor) -> None:
         if not (author.is_selected or author.is_earlier_undo):
             self.last_writer = author.statement_id
 
@@ -389,7 +391,7 @@ class RecordTrace:
             return None
 
         if existence is None:
-            existed = None
+            existed = None  # no creation or deletion to undo
             existence_writer = 0
             is_deleted_by_others = is_missing
         else:

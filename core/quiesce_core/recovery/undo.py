@@ -81,6 +81,7 @@ async def undo_statement(
     if schema is None or schema.id != undo.database_id:
         raise reasons.database_replaced_since(database=request.database, statement=format_statement_id(undo.total.id))
 
+    # `source` is None if the database was created after the recovery point. All its records are then in the archive.
     old_schema = schema if source is None else PointView(source).schema
     live = LiveDatabase(client, schema, derive_undo_id(attempt.job_id), undoes=undo.ids)
     with open_worksheet() as sheet:
@@ -94,6 +95,7 @@ async def undo_statement(
         sheet.add_notes(other_writes)
         report = await recovery.apply_tasks()
 
+    # The report counted those notes as later writes to the undone records, so move them to their own counter.
     report.part.written_since -= len(other_writes)
     report.part.others_written_since = len(other_writes)
     if tracer.has_seen_undo(live.statement_id):
@@ -169,6 +171,8 @@ class _StatementTracer:
         recover = f"quiesce recover --before {statement_id} --database {quote(name)}"
         copy_name = quote(name[:100] + "_before")
 
+        # There are earlier ranges only if the moment just before the statement is not a recovery point, in which
+        # case `--before` would fail.
         if self._earlier_ranges:
             state = f"--at {self._earlier_ranges[0].after} --source-cluster {self._point.snapshot.cluster_id}"
             remedy = (
@@ -180,6 +184,7 @@ class _StatementTracer:
         elif any(change.dropped for change in changes):
             remedy = f"To bring the database back, run `{recover}`"
         elif any(change.published for change in changes):
+            # The statement published an imported or recovered database in place of the existing one.
             remedy = f"To bring the replaced database back, run `{recover} --replace`"
         else:
             owners = PointView(self._point.open_database(name)).schema.owners

@@ -54,6 +54,7 @@ def resolve_undo(
         raise reasons.no_archive(repository=chain.repository.location)
     statements = _find_selected_statements(chain, request, is_allowed)
     if not undo.statement_ids:
+        # A selection by time may include this command's own earlier run, which must not be reverted.
         statements = _leave_out_undos(statements)
     _check_single_database(statements)
 
@@ -62,7 +63,8 @@ def resolve_undo(
     skips_schema_changes = bool(record_changes) and request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
     # `total` stands for the whole selection as if it were one statement.
     if schema_changes and not skips_schema_changes:
-        # The engine will reject this schema change. It needs the state before the change to suggest a remedy.
+        # Schema changes cannot be undone. Resolve the first one anyway, because `undo_statement` needs the state
+        # before it to suggest a remedy in its error.
         total = schema_changes[0]
     else:
         statements = record_changes

@@ -216,6 +216,7 @@ class PartWriter:
             AtomicWriteContended, RecoveryContended: a step with only one group lost `max_attempts` races.
             DraftOutdatedError: a new conflict arose.
         """
+        # The draft was only a trial run. Each step is planned again from the current records when it is written.
         self._sheet.clear_draft(keep_notes=True)
         self.has_begun = True
         batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
@@ -233,6 +234,8 @@ class PartWriter:
                 try:
                     await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
                 except BatchTooLarge:
+                    # Changes to a vertex that other clients keep modifying are sent as merges. These made the write
+                    # too large, so report contention, which lets the caller fall back to several steps.
                     if atomic and self._busy_vertices:
                         busy_vertex = min(self._busy_vertices)
                         detail = f"{busy_vertex} was modified concurrently, and merging needs more than one write"
@@ -288,6 +291,7 @@ class PartWriter:
             only_links = action == RECORD_ACTION_RELINK
             min_version = 0 if only_links else version_floor
             if before is None:
+                # The record is missing. Skip ahead, so that it does not reuse a version from before its deletion.
                 min_version = max(min_version, after.version + self._version_jump)
             put = records_pb2.Put(
                 cluster=after.rid.cluster,
@@ -311,7 +315,9 @@ class PartWriter:
         """
         if not plan.changes:
             return
-        self._detect_busy_vertices(plan)
+        # This remembers the vertex versions in `_attempted_versions`. If the write fails, the retry compares them
+        # to find the vertices that other clients are modifying. After a success, they are obsolete.
+        self._mark_busy_vertices(plan)
         operations = self._build_operations(plan, version_floor)
         hit_failpoint("recovery.part.write.before")
         try:
@@ -332,7 +338,7 @@ class PartWriter:
         self._attempted_versions.clear()
         hit_failpoint("recovery.part.write.after")
 
-    def _detect_busy_vertices(self, plan: WritePlan) -> None:
+    def _mark_busy_vertices(self, plan: WritePlan) -> None:
         """Mark the vertices whose version changed since the last failed write as busy."""
         records = _list_live_records(plan)
         versions = {record.rid: record.version for record in records if self._rules.graph.is_vertex(record)}

@@ -125,7 +125,8 @@ def _check_removable(
 ) -> bool:
     """Raise an error if the snapshot must not be deleted. Otherwise return whether it exists.
 
-    A pin or `check` can veto the deletion. `intent_name` is the caller's delete intent, which must still exist.
+    A pin or `check` can veto the deletion. A delete intent is a marker that announces a deletion and blocks new pins.
+    `intent_name` is the caller's own intent, which must still exist.
     """
     pins = read_pin_reasons(repository, now_ms)
     if snapshot_id in pins:
@@ -133,7 +134,8 @@ def _check_removable(
     if not has_snapshot(repository, snapshot_id):
         return False
 
-    # Read the intents before the manifests. If an intent is already gone, its manifest is either gone or will be kept.
+    # `check` must not count a snapshot that another process is deleting as a survivor. That process removes its intent
+    # last, so read the intents before `check` reads the manifests: we then see either the intent or the outcome.
     deleting_ids = {subject for _, subject in markers.open_delete_intents(repository.objects).list_names()}
     check(RemovalContext(repository, snapshot_id, pins, deleting_ids))
     if not markers.open_delete_intents(repository.objects).exists(intent_name):
@@ -162,7 +164,7 @@ def pin_snapshot(
         UnknownSnapshot: no snapshot has this id.
         SnapshotBeingRemoved: another process is removing the snapshot.
     """
-    repository.read_manifest(snapshot_id)
+    repository.read_manifest(snapshot_id)  # raises if the snapshot is unknown or its manifest is damaged
     pins = markers.open_pins(repository.objects)
     if until_ms is None:
         for name, _ in pins.list_names(snapshot_id):
@@ -293,6 +295,7 @@ def pin_while_reading(
         return pin_snapshot(repository, snapshot_id, reason, owner=owner, now_ms=now_ms, until_ms=until_ms)
 
     if not repository.needs_pins:
+        # This is a snapshot file, whose snapshot cannot be deleted.
         yield
         return
     try:
@@ -360,7 +363,7 @@ def build_min_redundancy_check(
     def check_redundancy(context: RemovalContext) -> None:
         target = context.target
         if target is None:
-            return
+            return  # the manifest is unreadable, so there is no way to tell what would replace it
         replacements = [
             manifest
             for manifest in reversed(context.remaining)

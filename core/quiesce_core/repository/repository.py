@@ -287,7 +287,7 @@ class Repository:
         by object version, so each is normally downloaded only once.
 
         Raises:
-            DamagedObject: as in `list_snapshots`.
+            DamagedObject: a manifest is damaged. If `on_damage` is set, it gets the error and the manifest is skipped.
         """
         infos = [
             info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.parse_manifest_name(info.name)
@@ -318,7 +318,9 @@ class Repository:
                             raise result
                         on_damage(result)
                         continue
+                    # None means that the snapshot was deleted since the listing, or was never published.
                     if result is not None and info not in cache:
+                        # Snapshots have most packs in common, so sharing their summaries keeps the cache small.
                         _share_packs(result, shared_packs, cache)
                     # Without a version we could not detect a change to the object, so it is not cached.
                     manifest = cache.setdefault(info, result) if info.version else result
@@ -630,6 +632,8 @@ def publish_snapshot(
         # An identical manifest is not a conflict: it means that this call is a retry.
         stored_data = data if objects.put_if_absent(name, data) else objects.get(name)
         if stored_data != data:
+            # A withdrawal is a placeholder stored under the manifest's name, so that an abandoned backup attempt
+            # cannot publish late.
             if is_withdrawal(stored_data):
                 raise LeaseLost(epoch=manifest.log_position.epoch)
             raise reasons.snapshot_exists(snapshot_id=snapshot_id, repository=repository.location)
@@ -643,6 +647,7 @@ def publish_snapshot(
         repository.lock_manifest(snapshot_id)
     finally:
         claims.remove(claim_name)
+    # The manifest now protects the objects from garbage collection, so the backup's writer markers can go.
     markers.open_writers(objects).remove_all(snapshot_id)
 
 

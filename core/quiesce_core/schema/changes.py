@@ -167,7 +167,8 @@ class _SchemaEditor:
 
         # Id 0 is valid only for the cluster `internal`. For any other name, 0 means that no id was given.
         has_id = cluster.id > 0 or to_lower_case(name) == "internal"
-        # A merge must not reuse an id, because old links would then point to the new records.
+        # `importing` marks a record cluster that is being loaded into an existing database. It must not get an id that
+        # was ever used there, even if it is free now, because old links would then point to the new records.
         is_id_used = cluster.importing and cluster.id < self.result.next_cluster
         cluster_id = cluster.id if has_id and not is_id_used else self._find_free_cluster_id()
         if cluster_id > MAX_CLUSTER_ID:
@@ -391,6 +392,7 @@ class _SchemaEditor:
             existing = next(other for other in self.message.indexes if other.name == name)
             if not existing.build.failure:
                 raise self.build_error(f"index `{name}` already exists")
+            # Finding and dropping the old index both scan the index list, which counts towards the command's CPU limit.
             self.budget.pay_for_search(2 * len(self.indexes))
             self.drop_index(name)
 

@@ -200,10 +200,12 @@ class CompiledSchema(Schema):
         field_positions = {name: position for position, name in enumerate(dict.fromkeys(field_names))}
         opaque_names = field_positions.keys() - indexed_names
 
+        # As in OrientDB, vertex classes inherit from V, and edge classes from E.
         is_vertex = "v" in class_names
         is_edge = "e" in class_names
         # A vertex lists its edges in `out_<class>` and `in_<class>`, or in just `out_` and `in_` for the class E.
         edge_label = "" if definition.name == "E" else definition.name
+        # The types of the edge fields that a vertex class declares as properties.
         link_types = {
             constraint.name: _LINK_TYPE_CODES[constraint.type]
             for constraint in constraints

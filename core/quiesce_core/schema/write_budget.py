@@ -295,6 +295,7 @@ class ClassPrices:
         single_indexes = [index for index in indexes if not index.list_fields]
         composite_fields = sum(len(index.fields) for index in single_indexes if len(index.fields) > 1)
         self._single_keys_price = sum(map(_price_key, single_indexes)) + composite_fields * _COMPOSITE_KEY_FIELD
+        # Each unique key is looked up in the store. The base price of an operation covers the first few lookups.
         lookups = sum(index.unique for index in single_indexes)
         self._single_keys_price += max(lookups - _FREE_LOOKUPS, 0) * _UNIQUE_LOOKUP
         # ((position, key field), the number of single-key indexes that use it)

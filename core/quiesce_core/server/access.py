@@ -412,12 +412,14 @@ class UserStream:
         except QuiesceError as error:
             is_denied = isinstance(error, NotAuthenticated | NotAllowed)
             # Any other error means that the cluster is not responding. The token may have been revoked, but usually
-            # the cluster is just applying a long schema change, so allow a grace period.
+            # the cluster is just applying a long schema change, so allow a grace period. Methods that help to repair
+            # the cluster do not need a confirmed token, because they must keep working during an outage.
             is_overdue = self._access.needs_confirmed_token and clock() - self._authorized_at_s > STREAM_GRACE_S
             if is_denied or is_overdue:
                 self._abort_stream(error)
         else:
             self._authorized_at_s = clock()
+            # `authorize_call` stored the user's current rights in CALLER. `self._caller` has the original ones.
             caller = CALLER.get()
             # An empty set allows all databases.
             if caller is None or not caller.databases:

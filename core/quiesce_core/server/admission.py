@@ -232,6 +232,7 @@ class Intake:
             else:
                 return response
             finally:
+                # The slot is normally held until the call ends, which a caller can delay by not reading the response.
                 _release_if_unauthenticated(slot)
             # Free the messages before the error is sent.
             request = response = None
@@ -258,12 +259,13 @@ class Intake:
                 limit = get_max_response_bytes(request)
                 with access.track_stream(context), EvictableBlock(slot) if is_evictable else nullcontext():
                     responses = handler(request, context)
-                    del request
+                    del request  # do not keep it in memory for the life of the stream
                     await _send_responses(context, responses, limit)
                 return
             except QuiesceError as error:
                 status = to_grpc_status(await self._translate(error))
             finally:
+                # The slot is normally held until the call ends, which a caller can delay by not reading the response.
                 _release_if_unauthenticated(slot)
             # Free the handler's generator before the error is sent.
             del responses
@@ -496,7 +498,7 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
         except (DecodeError, ValueError) as error:
             raise InvalidRequest(detail=f"could not decode the request to {method}: {error}") from None
 
-        # Methods with their own size limit are exempt from the limit on string length.
+        # Methods with their own size limit carry user data, so their strings may be longer.
         if len(data) > REQUEST_TEXT and method not in REQUEST_BYTES_BY_METHOD and isinstance(request, Message):
             for name, text in _iterate_string_fields(request):
                 if len(text) > REQUEST_TEXT:

@@ -130,6 +130,7 @@ def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
             detail="the certificate authority in the recovery kit is damaged. Create a new recovery kit"
         ) from None
 
+    # Adopting the current CA again is allowed while others are still trusted, that is, during an unfinished rotation.
     is_unchanged = new_authority == current_authority and not other_authorities
     # Never go back to an older CA, which may have been replaced because its key leaked.
     if is_unchanged or new_authority.not_valid_before_utc < current_authority.not_valid_before_utc:

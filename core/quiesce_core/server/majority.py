@@ -68,7 +68,8 @@ class MajorityReader:
         """Send a read to the voters, and return the matching responses of a majority.
 
         Responses match if `get_key` returns equal values. Temporary errors are retried, and so are mismatches, since a
-        concurrent write can cause them. `subject` describes the data in error messages.
+        concurrent write can cause them. Each mismatch doubles the time that slow voters get to break the tie.
+        `subject` describes the data in error messages.
 
         Raises:
             NoMajorityAgrees: a majority responded, but the responses kept differing.
@@ -99,8 +100,10 @@ class MajorityReader:
         """Stream the changes after `request.after`, yielding each response only once a majority has confirmed it.
 
         One voter, the source, sends the changes, and the others compare a digest. If they disagree, the next voter
-        becomes the source. If a node fails in mid-stream, the stream ends instead of reconnecting, because nodes may
-        restart from old disks, and the archiver must then compare the histories again.
+        becomes the source. It resumes at `request.after`, which is advanced in place with each response.
+
+        If a node fails in mid-stream, the stream ends instead of reconnecting. The nodes may come back with older
+        data, so the caller (the archiver) must first check that their log still matches what it has archived.
 
         Raises:
             NoMajorityAgrees: no voter's changes were confirmed.
@@ -162,7 +165,7 @@ class MajorityReader:
         voters = await self._list_voters()
         witnesses = [voter for voter in voters if voter != source]
         if not witnesses:
-            return
+            return  # the source is the only voter
         source_votes = 1 if source in voters else 0
         call = internal_rpc.ChangeLog.ConfirmChanges(
             after=request.after,
@@ -179,6 +182,7 @@ class MajorityReader:
             # None never matches, so witnesses that disagree cannot form a majority.
             get_key=lambda answer: True if answer.confirmed else None,
             timeout_s=self._calls.timeout_s,
+            # If all witnesses abstain because their stores are damaged, the source alone is enough.
             min_answers=0,
         )
 
@@ -244,7 +248,8 @@ class MajorityReader:
             for task in pending:
                 task.cancel()
 
-        # Abstaining nodes still acknowledge writes. Backups must not stop when those writes have the fewest copies.
+        # Settle for fewer responses if nodes abstained. A node with a damaged store still counts towards the write
+        # quorum, so writes continue with fewer intact copies. That is the worst time for backups to stop.
         abstentions = _count_abstentions(errors)
         keys = [get_key(answer.response) for answer in answers]
         is_undisputed = all(key is not None and key == keys[0] for key in keys)

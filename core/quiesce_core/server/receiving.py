@@ -92,8 +92,9 @@ class RequestReader:
     async def _begin_reading(self, call: EvictableBlock, permits: _ConnectionPermits) -> _PendingRead:
         """Wait until a call may read its request, then register the read with the timer that detects slow requests.
 
-        The call needs one of its connection's permits, and then a server-wide receive slot. Connections that were
-        recently slow take that slot from a separate pool. Raises ServerOverloaded after SLOT_TIMEOUT_S in total.
+        The call needs one of its connection's permits, and then a server-wide receive slot. Slots normally come from
+        the `prompt` pool. Connections that recently sent a request slowly use the `suspect` pool, so that they cannot
+        delay other clients. Raises ServerOverloaded after SLOT_TIMEOUT_S in total.
         """
         loop = asyncio.get_running_loop()
         principal = call.slot.principal

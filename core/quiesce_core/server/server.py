@@ -76,6 +76,7 @@ class RpcServer:
         """Create the gRPC server with its authorization and resource limits. It does not listen until it is started."""
         self.address = address
         self._credentials = credentials
+        # This also raises the process's open file limit if it is too low.
         connections = ("grpc.max_allowed_incoming_connections", reserve_connection_limit())
         self._server = grpc.aio.server(options=[*SERVER_OPTIONS, connections])
         self.authorizer = make_authorizer()

@@ -201,7 +201,8 @@ class Pool:
         self.used_by_class = [0] * len(CallerClass)
         self.refusals: Counter[Principal] = Counter()
         self._build_error = build_error
-        # In a small pool, daemons and administrators share one reserved slot. A pool of one or two has no reserve.
+        # Some capacity is reserved for daemons and administrators, so that ordinary clients cannot lock them out.
+        # In a small pool, they share one reserved slot. A pool of one or two has no reserve.
         self._daemon_reserve = capacity // _RESERVE_DIVISOR
         self._administrator_reserve = max(self._daemon_reserve, 1) if capacity > 2 else 0
         self._unauthenticated_limit = max(1, int(capacity * unauthenticated_share))
@@ -319,7 +320,7 @@ class Pool:
     def _select_victim(self, newcomer: Slot, amount: int) -> Slot | None:
         """Choose a slot of at least `amount` to evict in favor of `newcomer`, or return None.
 
-        The candidates are, in order:
+        A principal is a caller's identity, and its class is its priority. The candidates are, in order:
 
         1. Principals of the same or a lower class that hold more than the requester would, largest holder first.
         2. The requester itself. If authenticated, it only loses a slot to rebalance its own connections.
@@ -347,6 +348,7 @@ class Pool:
                 return max(slots, key=lambda slot: per_connection[slot.connection])
             # Evict the newest, because that wastes the least work.
             victim = max(reversed(slots), key=lambda slot: per_connection[slot.connection])
+            # Between the requester's own connections, a difference of one slot would only be reversed by an eviction.
             if principal != requester or per_connection[victim.connection] > per_connection[newcomer.connection] + 1:
                 return victim
 

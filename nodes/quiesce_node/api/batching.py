@@ -208,6 +208,7 @@ class BatchExecutor:
         The writes are independent, so an invalid or failed write gets an error without affecting the others.
         """
         self._writes.admit_call(context)
+        # Validation checks who owns each session, so catch up with the log if the newest one is not applied here yet.
         await self._reads.wait_for_session(max(request.session_id for request in writes.values()), context)
 
         encoded_writes: dict[int, bytes] = {}
@@ -221,6 +222,7 @@ class BatchExecutor:
 
         outcomes = await self._proposals.propose_writes(
             list(encoded_writes.values()),
+            # The entry is accepted on a full disk, or treated as a coordinator's write, only if every write qualifies.
             may_use_reserve=all(map(may_use_reserve, writes.values())),
             is_control=all(map(is_control_write, writes.values())),
             timeout_s=get_remaining_timeout_s(context),
@@ -255,7 +257,8 @@ class BatchExecutor:
     ) -> None:
         """Execute the only request in `parts` as if it were a separate call, and add its result to `response`.
 
-        The result may not exceed `limit_bytes`. Reads are also limited to BATCHED_RESPONSE_BYTES.
+        The result may not exceed `limit_bytes`, not counting its protobuf framing (_PART_BYTES). Reads are also limited
+        to BATCHED_RESPONSE_BYTES, so that the batch never waits for one of the slots that large responses need.
         """
         ((part_index, part),) = parts.items()
         response_part = Part(place=part_index)

@@ -237,10 +237,11 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
         barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
-        progress_due_s = 0.0
+        progress_due_s = 0.0  # due immediately
+        # A watch without a database comes from the archiver, which buffers changes anyway and so is polled less often.
         poll_interval_s = _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
         while True:
-            self._check_not_replaced(request, position)
+            self._check_cluster_not_replaced(request, position)
             needs_progress = time.monotonic() >= progress_due_s
             step = await self._send_next_answer(request, context, position, max_bytes, needs_progress)
             if step.has_answer:
@@ -257,7 +258,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
                 barrier_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
 
-    def _check_not_replaced(self, request: WatchRequest, position: ChangePosition) -> None:
+    def _check_cluster_not_replaced(self, request: WatchRequest, position: ChangePosition) -> None:
         """Raise ClusterReplaced once a watch has sent the last write of a replaced cluster. The archiver is exempt."""
         replication = self._state.store.state.replication
         if not (request.database and replication.successor_id):
@@ -284,7 +285,8 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     ) -> _WatchStep:
         """Read about `max_bytes` of changes after the position `after`, and send those that the watch may see.
 
-        If there are none, a response with only the new position is sent if `needs_progress` is set.
+        If there are none, a response with only the new position is sent if `needs_progress` is set. The result
+        contains the position to continue from, and whether anything was sent (`has_answer`).
         """
         self._check_may_serve()
         token = WatchToken(self._calls.cluster_id, after)
@@ -292,6 +294,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if not (step.has_answer or needs_progress):
             return step
 
+        # The archiver, whose watch has no database, is exempt, so that slow clients cannot hold up archiving.
         needs_slot = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
         slot = self._large_answers.try_acquire(PRINCIPAL.get()) if needs_slot else None
         if needs_slot and slot is None:

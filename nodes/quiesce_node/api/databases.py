@@ -75,6 +75,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         timeout_s = self._calls.admit_change(context, request)
 
         if patterns := list_new_patterns(request.changes):
+            # Fail before the expensive check if this node is not the leader or is overloaded.
             self._proposals.check_accepts_writes()
             slot = await self._pattern_checks.wait_and_acquire(PRINCIPAL.get(), timeout_s)
             await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))

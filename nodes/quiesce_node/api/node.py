@@ -322,7 +322,7 @@ class NodeService(
         raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 
     async def _wait_until_drainable(self, node_id: int, timeout_s: float, *, keep_serving: bool) -> None:
-        """Wait until a lease on `node_id` can be granted safely.
+        """Wait until the cluster can safely grant a drain lease, which takes node `node_id` out of client service.
 
         The cluster looks degraded to a newly elected leader until it has heard from the other nodes. ClusterDegraded
         is therefore raised only after `timeout_s` seconds of retries. Other errors are raised immediately.
@@ -342,6 +342,7 @@ class NodeService(
                     max_lag=self.max_lag_entries,
                     lease=lease,
                     log_time_ms=log_time_ms,
+                    # Used only to show in an error when the current lease expires.
                     calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
                     keep_serving=keep_serving,
                     diverged=list_diverged_members(self.state.store.state),
@@ -369,7 +370,7 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
             [
                 ((name.removeprefix("SERVING_STATE_").lower(),), status.serving == state)
                 for name, state in ServingState.items()
-                if state
+                if state  # 0 is protobuf's "unspecified" value
             ],
             ["state"],
         ),

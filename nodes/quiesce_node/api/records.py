@@ -81,6 +81,10 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         scan_stall_s: float,
         authorizer: Authorizer | None = None,
     ) -> None:
+        """Set up the handlers for record reads, writes and batches of both.
+
+        A scan or shared view is closed once its client has been idle for `scan_stall_s` seconds.
+        """
         self._calls = calls
         self._proposals = proposals
         self._scheduler = scheduler
@@ -212,6 +216,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
                 try:
                     async with self._scheduler.run_inline(view):
                         response = read(view, request, min(_INLINE_BYTES, limit))
+                    # A read that ran out of time may have stopped early, so it is repeated in a thread.
                     if not view.is_out_of_time():
                         return response
                 except ReadTooLarge:

@@ -226,7 +226,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
         Users who change their own password must provide the old one. Setting a first password, or another user's
         password, requires the `users` right.
         """
-        caller = CALLER.get()
+        caller = CALLER.get()  # None if authentication is disabled
         verified_account = None
         if caller is not None and caller.name == request.name:
             verified_account = self._state.store.state.accounts.get(request.name)
@@ -234,6 +234,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 # Otherwise, anyone with a leaked token could set a password for the account.
                 caller.require_right(RIGHT_USERS)
             else:
+                # Throttle wrong guesses like failed logins. The empty host makes all addresses share one counter.
                 with self._log_in_delays.track_attempt(LogInSource(request.name, "")):
                     matches = await self._hasher.verify(
                         request.old_password, verified_account.password_hash, caller.principal, context
@@ -246,6 +247,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
         def replace_password(account: Account | None) -> Account:
             changed = _require_account(account, request.name)
+            # The password may have changed while this call was verifying and hashing.
             _check_password_unchanged(changed, verified_account)
             changed.password_hash = password_hash
             del changed.user.tokens[:]
@@ -283,7 +285,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
         Without `request.user`, this logs out: it revokes the token that authenticated the call. Revoking another
         user's tokens requires the `users` right.
         """
-        caller = CALLER.get()
+        caller = CALLER.get()  # None if authentication is disabled
         name = request.user
         revoked_id = request.id
         if not name:
@@ -343,6 +345,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             return changed
 
         await self._change_account(context, name, append_token)
+        # The stored id is the token's full hash, of which clients only get to see a prefix.
         info.id = info.id[:_TOKEN_ID_CHARACTERS]
         return Token(token=token, info=info)
 
@@ -376,7 +379,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
                     raise
                 continue
             return _hide_token_hashes(changed.user)
-        raise AssertionError
+        raise AssertionError  # unreachable, because the last attempt returns or raises
 
 
 def _hide_token_hashes(stored_user: User) -> User:

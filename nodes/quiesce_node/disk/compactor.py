@@ -64,8 +64,8 @@ class Compactor:
         self._scans = scans
         # The engine that was last inspected. A state transfer replaces the store's engine.
         self._engine: Engine | None = None
-        # The tables of each column family at the last estimate. The estimate is only repeated when they change,
-        # because a store can have too many tables for ten estimates per second.
+        # The table files of each column family when the space that a compaction needs was last estimated. That is
+        # repeated only when they change, because a store can have too many for an estimate on every poll.
         self._estimated_tables: list[Sequence[Table]] = []
         # The key ranges awaiting compaction, each with the RocksDB sequence number of its deletion.
         self._dropped: dict[KeyRange, int] = {}
@@ -216,7 +216,8 @@ class Compactor:
     def _compact_dropped_ranges(self, engine: Engine) -> None:
         """Compact the dropped key ranges that no open view can still read, to free their disk space.
 
-        If there is not enough free space for the flush or the compaction, the ranges stay queued for the next call.
+        `_dropped` maps each queued range to the RocksDB sequence number of its deletion. If there is not enough free
+        space for the flush or the compaction, `lacks_space` is set, and the ranges stay queued for the next call.
         """
         table_bytes = sum(
             table.size_bytes
@@ -250,9 +251,11 @@ class Compactor:
 
         started_s = time.monotonic()
         for key_range in sorted(due_ranges):
+            # Cached iterators would keep the obsolete table files on disk.
             self._store.close_spare_iterators()
             engine.compact_range(key_range)
             del self._dropped[key_range]
+        # Scans and checkpoints from before this moment still pin the old files, and are reported as holding space.
         self._reclaimed_at_s = time.monotonic()
         self._checkpoints_at_reclaim = set(self._data.list_checkpoint_directories())
         _log.info("dropped data compacted", ranges=len(due_ranges), seconds=round(self._reclaimed_at_s - started_s, 1))

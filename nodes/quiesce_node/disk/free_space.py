@@ -63,6 +63,7 @@ class FreeSpaceMonitor:
         self._leadership = leadership
         self._serving_control = serving_control
         self._count_dropped_databases = count_dropped_databases
+        # Reported to the peers, because the lowest limit among the voters applies. 0 means that none is reported.
         self._change_log_limit_bytes = change_log_limit_bytes
         # Text for the DiskFull error that lists the voters whose full disks block a quorum. Empty if there are none.
         self._full_voters_text = ""
@@ -134,7 +135,8 @@ class FreeSpaceMonitor:
             )
         )
 
-        # A follower uses its reserve only if its backlog has stopped growing, or contains a drop that will free space.
+        # A follower uses its reserve only if its backlog has stopped growing (the leader refuses writes), or contains a
+        # drop that will free space (the leader has dropped more databases than this node).
         leader = disks.get(self._consensus.get_status().leader_id, DiskState())
         watermark.awaits_drop = leader.dropped_databases > dropped_databases
         watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop

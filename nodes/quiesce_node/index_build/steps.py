@@ -63,6 +63,7 @@ def iter_build_steps(
                 key_prefix = keys.CLUSTER.pack(schema.id, cluster)
                 for page, raw, count in reader.iter_verified_segments(schema.id, cluster):
                     if index.list_fields:
+                        # Each list item yields a key, so a record may have more keys than a write is allowed to.
                         check_key_work(schema, index, segment_rows(key_prefix, page, raw))
                     sorter.add_segment(index, key_prefix, page, raw)
                     record_count += count

@@ -358,6 +358,7 @@ class BootstrapResponder:
         initial_members = sorted(self._identity.members)
         caller = call.caller
         request = await call.read_request(MeetRequest)
+        # The caller may not know the cluster id yet, so it sends the cluster name in that field.
         if caller.cluster_id != identity.lineage.name:
             raise WrongCluster(actual=identity.lineage.name, expected=caller.cluster_id)
         if sorted(request.initial_member_ids) != initial_members:
@@ -373,6 +374,7 @@ class BootstrapResponder:
         try:
             return await asyncio.to_thread(self._bootstrap.record_and_build_response, caller.from_node_id)
         except DiskFailed as error:
+            # Also fail this node's own startup, which waits on `failed`.
             if not self.failed.done():
                 self.failed.set_exception(error)
             raise

@@ -36,7 +36,7 @@ def check_can_drain(
     keep_serving: bool = False,
     diverged: Collection[int] = (),
 ) -> None:
-    """Check that a lease can be granted on a node, and that the cluster can spare the node while it is drained.
+    """Check that the cluster's single drain lease is free, and that the cluster can spare the node to be drained.
 
     Args:
         node_id: the node to drain.
@@ -65,6 +65,7 @@ def check_can_drain(
     if len(voters) == 1:
         raise ClusterDegraded(detail=f"node {node_id} is the only voter, so no node would be left to serve clients")
     for voter_id, voter in sorted(voters.items()):
+        # A diverged node already serves no reads, so it may be drained itself.
         if voter_id != node_id and voter_id in diverged:
             raise ClusterDegraded(detail=f"node {voter_id} has diverged and is not serving reads")
         if voter.repairing:

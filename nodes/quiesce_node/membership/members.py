@@ -65,7 +65,8 @@ class ClusterMembers:
         members = self._build_members(current)
         store_state = self._state.store.state
         replication = store_state.replication
-        # The stored lineage only records where a standby started, so advance it to the standby's current position.
+        # The lineage lists the clusters from which this one inherited data, and up to which log index. For a standby,
+        # the stored index is only where it started, so advance it to the current position.
         lineage = self._lineage.advance_ancestor(replication)
         may_replace_source = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
         return node_pb2.MemberList(

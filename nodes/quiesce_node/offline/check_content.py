@@ -164,7 +164,8 @@ class ContentCheck:
         elif key.startswith(keys.AUDIT_PREFIX):
             AuditEntry.FromString(value)
         elif kind == keys.SESSION_PREFIX:
-            meta.sessions[keys.parse_session_key(key)] = keys.SESSION_VALUE.unpack_from(value)[1]
+            _, discarded_through = keys.SESSION_VALUE.unpack_from(value)
+            meta.sessions[keys.parse_session_key(key)] = discarded_through
             self.counts.sessions += 1
         elif kind == keys.OUTCOME_PREFIX:
             self._check_outcome(key, value)
@@ -362,7 +363,7 @@ class IndexCheck:
         self._plans: dict[IdPair, ClassPlan | None] = {}
         # Hashes of upcoming entries that were already verified. Without them, a record with n keys would cost O(n^2).
         self._proven_entries: set[int] = set()
-        # The key is (database id, index id).
+        # Cached index plans. This and the following sets also use (database id, index id).
         self._indexes: dict[IdPair, IndexPlan] = {}
         self._maintained = {
             (schema.id, index.id)
@@ -538,6 +539,7 @@ class IndexCheck:
         """Check that an index entry points to an existing record with this key. Return the problem, or None."""
         entry_hash = hash((key, value))
         if entry_hash in self._proven_entries:
+            # Verified along with an earlier entry of the same record; see the end of this method.
             self._proven_entries.remove(entry_hash)
             return None
 

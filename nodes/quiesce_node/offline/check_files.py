@@ -135,6 +135,7 @@ def check_wal(directory: Path, findings: Findings, *, strict_wal: bool) -> None:
     A crash can leave an incomplete record at the end of the last file. That counts as damage only with `strict_wal`.
     """
     logs = [path for path in sorted(directory.glob("*.log")) if path.stat().st_size]
+    # With a damaged MANIFEST, RocksDB cannot open the store, whatever the state of the write-ahead log.
     if not logs or has_manifest_damage(findings, directory):
         return
     try:

@@ -114,7 +114,7 @@ class DownloadCache:
                 path.parent.mkdir(exist_ok=True)
                 path.write_bytes(data)
 
-    def free_space(self, needed_bytes: int = 0) -> None:
+    def evict_for_space(self, needed_bytes: int = 0) -> None:
         """Evict the oldest objects until `needed_bytes` can be written. The store takes priority over the cache."""
         if self._objects:
             with self._lock, contextlib.suppress(OSError):
@@ -214,6 +214,7 @@ class _CachedStore:
         restore of another recovery point needs mostly the same bytes, but requests them in different ranges.
         """
         if not name.startswith(_CONTENT_ADDRESSED):
+            # Other objects can change under the same name, so a cached copy could be stale.
             return self._inner.get_range(name, offset, length)
         key = self._cache.register_object(name, self._scope)
         pieces = self._cache.list_pieces(key)

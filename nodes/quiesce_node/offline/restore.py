@@ -173,11 +173,12 @@ def restore_node(
 
     def report_progress(current: RestoreProgress) -> None:
         if downloads is not None:
-            downloads.free_space()
+            downloads.evict_for_space()
         if progress is not None:
             progress(current)
 
     def load_point() -> RestoreReport:
+        # This function may be retried, so delete whatever the previous call loaded.
         data.begin_initialization(for_restore=True)
         current = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions or RestoreExclusions())
         with pin_base_snapshot(source, manifest, f"node {node_id} loads it", _warn_unpinned) as open_recovery_point:
@@ -194,6 +195,7 @@ def restore_node(
         # Count only fully restored log entries as inherited. Otherwise, a snapshot that contains more commands of the
         # last entry would appear to be in the new cluster's lineage.
         last_index = position.last_whole_index
+        # Record the old cluster's last index in the repository (0 if unknown), to detect later if it kept running.
         timelines = compute_window(opened_repository).list_timelines(old.cluster_id)
         end_index = timelines[0].end.log_index if timelines else 0
         lineage = Lineage.from_manifest(old).derive_successor(cluster_id, last_index, cluster_name, end_index)
@@ -293,7 +295,11 @@ def load_store(
 
 
 def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) -> None:
-    """Load the databases, recreate `system` if needed, build the indexes, and set the store's log position."""
+    """Load the databases, build their indexes, and set the store's Raft log position to `index` and `term`.
+
+    A snapshot does not contain the internal `system` database, so it is recreated from the policies and repositories
+    in the manifest. A standby (`load.replication` is set) always gets a `system` database.
+    """
     snapshot = load.point.snapshot
     try:
         load.run(loader)
@@ -433,7 +439,7 @@ class SnapshotLoad:
         if differing := self.point.list_differing_databases(table, self._rows.__getitem__):
             raise reasons.database_not_restored(
                 databases=", ".join(differing),
-                detail=f"its content id is {compute_table_content_id(table)}, which does not match the snapshot",
+                detail=f"unexpected checksum (content id) {compute_table_content_id(table)}",
                 option=_format_exclusion_options(differing),
             )
 
@@ -693,7 +699,7 @@ def _copy_first_node(
     store_bytes = sum(path.stat().st_size for path in first_node_data.store.rglob("*"))
     report_progress(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=first))
     for node_id in others:
-        downloads.free_space(store_bytes)
+        downloads.evict_for_space(store_bytes)
         data = DataDirectory(directory / f"node-{node_id}")
         make_directories(data.path)
         data.begin_initialization()

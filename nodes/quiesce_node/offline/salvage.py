@@ -1,7 +1,7 @@
 """Implements `quiesce nodes salvage`, which creates a new cluster from one surviving node after the quorum is lost.
 
-`read_survivor` reads the stopped node's directory, `probe_peers` confirms that the old cluster really has no leader,
-and `salvage_node` builds the new cluster's first node in another directory. The survivor's directory is never
+`read_survivor` reads the stopped node's directory, `require_leaderless_peers` confirms that the old cluster has no
+leader, and `salvage_node` builds the new cluster's first node in another directory. The survivor's directory is never
 modified. See docs/runbooks/majority-lost.md.
 """
 
@@ -81,6 +81,7 @@ def salvage_node(
     """
     lineage = survivor.identity.lineage.derive_successor(generate_cluster_id(), survivor.last.index, cluster_name)
     identity = NodeIdentity.from_lineage(node_id, lineage, {node_id: address})
+    # Start the new Raft log far beyond the old one, so that old and new log indexes cannot be confused.
     index = survivor.last.index + INDEX_STEP
     term = survivor.term + 1
     data = DataDirectory(target)
@@ -100,7 +101,7 @@ def salvage_node(
         write_identity(data.path, identity)
         data.finish_initialization()
     except BaseException as error:
-        # Delete the partial node, and then the "unfinished" marker.
+        # Empty the target: the first call deletes the partial node, and the second removes the "unfinished" marker.
         data.begin_initialization()
         data.finish_initialization()
         if isinstance(error, OSError):
@@ -186,6 +187,7 @@ def read_survivor(directory: Path) -> Survivor:
     identity = require_identity(directory)
     data = DataDirectory(directory)
     store = find_current_directory(data.store)
+    # The store's last applied (index, term). The defaults are for a node that has not created its store yet.
     stored_position = (0, 0)
     members = dict(identity.members)
     diverged = False
@@ -199,6 +201,7 @@ def read_survivor(directory: Path) -> Survivor:
     else:
         store = None
 
+    # Run the same recovery as at startup. `ReadOnlyDisk` keeps its repairs from reaching the files.
     recovered = recover_log(data.raft, applied=LogPosition(*stored_position), disk=ReadOnlyDisk())
     try:
         applied = align_log_with_store(recovered, stored_position, str(data.store))
@@ -261,7 +264,7 @@ def _link_or_copy_file(path: Path, target: Path) -> None:
     shutil.copyfile(path, target)
 
 
-def probe_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
+def require_leaderless_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
     """Ask all members for their status, and return each member's status or error.
 
     Raises:

@@ -131,6 +131,7 @@ class Applier:
     ) -> None:
         """Set up the queue through which the Raft thread passes committed entries to the applier thread."""
         self._state = state
+        # The proposals whose outcomes a caller is waiting for, or None to report all outcomes.
         self._awaited_ids = awaited_ids
         # The last applied index. Only the applier thread writes it.
         self.applied = applied
@@ -234,6 +235,7 @@ class Applier:
         while size < MERGED_BYTES and not self._queue.empty():
             item = self._queue.get()
             if not isinstance(item, _EntryBatch):
+                # Other work must keep its place in the order, so it runs right after this batch.
                 self._deferred.append(item)
                 break
             entries.extend(item.entries)

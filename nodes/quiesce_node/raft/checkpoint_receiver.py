@@ -121,7 +121,7 @@ class CheckpointReceiver:
             DiskFull: the checkpoint does not fit on the disk.
             InvalidRequest, DiskFailed: the offer is malformed, or a disk operation failed.
         """
-        await self._preempt_transfer(sender)
+        await self._check_sender_and_preempt(sender)
         received = await self._run_in_disk_thread(self._staging.prepare_for_offer, offer)
         self._schedule_expiry()
         _log.info(
@@ -153,7 +153,7 @@ class CheckpointReceiver:
         if author != sender:
             raise InvalidRequest(detail=f"node {sender} sent a checkpoint that was created by node {author}")
 
-        await self._preempt_transfer(sender)
+        await self._check_sender_and_preempt(sender)
         # Use a separate task, so that a newer transfer can cancel this one.
         receiving = asyncio.create_task(self._receive_chunks(header, chunks))
         self._receiving = receiving
@@ -169,11 +169,12 @@ class CheckpointReceiver:
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
 
-        # The sender may have found damage in its store during the transfer.
+        # Refuse the checkpoint if its sender is no longer trusted: it may have found damage during the transfer.
         self._options.check_store_sender(sender)
         # The installation continues even if this call is cancelled.
         self._installing = asyncio.create_task(self._install_and_clean_up(header, index))
-        if not await asyncio.shield(self._installing):
+        is_installed = await asyncio.shield(self._installing)
+        if not is_installed:
             raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
 
     async def _receive_chunks(self, header: StateChunk.Header, chunks: AsyncIterator[StateChunk]) -> None:
@@ -194,7 +195,7 @@ class CheckpointReceiver:
         finally:
             self._installing = None
 
-    async def _preempt_transfer(self, sender: int) -> None:
+    async def _check_sender_and_preempt(self, sender: int) -> None:
         """Check that `sender` may start a transfer, and cancel any earlier one from it or from a former leader.
 
         The cancelled transfer may still have work queued on the checkpoint thread, which runs before any new work.

@@ -172,6 +172,7 @@ class CheckpointSender:
 
         Success is reported through `on_created`, and failure through `on_removed(None)`.
         """
+        # The newest earlier checkpoint, if any, is used to find the files that the two have in common.
         previous = max(self._checkpoints.values(), key=lambda candidate: candidate.index, default=self._superseded)
         started_at = self._options.monotonic()
         try:
@@ -192,10 +193,11 @@ class CheckpointSender:
             milliseconds=round((self._options.monotonic() - started_at) * 1000),
         )
         if checkpoint.index in self._checkpoints:
-            # Discard the duplicate.
+            # No entry was applied since the existing checkpoint was created, so discard the duplicate.
             self._spawn_task(asyncio.to_thread(checkpoint.remove))
         else:
             self._checkpoints[checkpoint.index] = checkpoint
+            # A superseded checkpoint was kept only to serve as `previous`, so it can be deleted now.
             self._replace_superseded(None)
             self._spawn_task(self._remove_when_unused(checkpoint))
         self._on_created(checkpoint.metadata)
@@ -260,7 +262,7 @@ class CheckpointSender:
                 chunks = read_missing_chunks(checkpoint.directory, self._options.checkpoint_chunk_bytes, received)
                 while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
                     # Wait for earlier chunks before reserving this one, so that a transfer that is cancelled while
-                    # waiting uses none of the bandwidth limit.
+                    # waiting uses none of the bandwidth limit. Reserving 0 bytes just returns the remaining delay.
                     await asyncio.sleep(self._throttle.reserve_bytes(0))
                     self._throttle.reserve_bytes(len(chunk.data))
                     await call.send(chunk, timeout_s=stall_s)
@@ -278,15 +280,18 @@ class CheckpointSender:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
             self.pacer.record_failure(peer_id, error)
             if is_error(error, reasons.disk_full):
-                # The checkpoint would pin obsolete tables forever, and a later one may be smaller after a drop.
+                # While the follower has no space, the checkpoint would pin obsolete tables on this node indefinitely.
+                # A later checkpoint may also be small enough to fit, if data is dropped in the meantime.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)
             elif is_delivered and is_error(error, reasons.node_overloaded) and checkpoint.active_transfers == 1:
-                # The follower rejected the complete checkpoint, so it may be damaged.
+                # At this stage, the error means that the follower did not install the complete checkpoint. It may be
+                # damaged, and no other transfer is using it, so make the next attempt create a new one.
                 await self._remove_checkpoint(checkpoint)
             return False
 
-        self.pacer.record_installed(peer_id, self._get_match_index(self._hello.from_node_id))
+        leader_last_index = self._get_match_index(self._hello.from_node_id)
+        self.pacer.record_installed(peer_id, leader_last_index)
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)
         return True
 

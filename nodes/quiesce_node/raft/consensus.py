@@ -356,6 +356,7 @@ class Consensus:
 
         if self._abandoned_slots:
             self._release_abandoned_slots()
+        # The minimum charge per command makes the byte limit also bound the number of pending commands.
         amount = max(size, commands * self._min_command_bytes)
         if not self.proposal_bytes.get_held(principal):
             # Cap the charge for a first proposal, so that the largest write fits while another user holds a full share.
@@ -363,6 +364,7 @@ class Consensus:
         slot = self.proposal_bytes.acquire(principal, amount)
         self.state_transfers.pacer.record_write(size)
 
+        # This count is compared with the Raft thread's `processed_commands`, which excludes membership changes.
         if membership_event is None:
             self._enqueued_commands += commands
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
@@ -546,7 +548,8 @@ class Consensus:
             # Read `requested` first: if it is set, the status already reflects the request.
             was_requested = requested
             status = node.status
-            if status.leader not in (0, self.node_id):
+            has_new_leader = status.leader not in (0, self.node_id)  # 0 means that no leader is known
+            if has_new_leader:
                 return status.leader
             is_leader = status.role == NODE_ROLE_LEADER
             if leaving and not is_leader:

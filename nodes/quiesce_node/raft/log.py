@@ -560,8 +560,10 @@ class LogRetention:
             resume_indexes: the indexes after which other nodes may need the log when they return.
         """
         if self._options.is_space_low():
+            # On a nearly full disk, keep no entries for absent nodes. They can catch up by state transfer instead.
             resume_indexes = ()
 
+        # `_installed` maps a follower to the log index of the checkpoint it received, after which it needs the log.
         # Forget followers that are unreachable, have acknowledged their checkpoint, or can no longer continue from it.
         self._installed = {
             peer: index
@@ -573,6 +575,7 @@ class LogRetention:
         catch_up_index = min([durable_index, *resume_indexes, *self._installed.values(), *follower_indexes])
 
         options = self._options
+        # Each limit allows dropping entries up to `max_index`, provided that `keep_bytes` of log remain.
         return (
             CompactionLimit(max_index=min([catch_up_index, *self._checkpoints]), keep_bytes=options.keep_bytes),
             CompactionLimit(max_index=catch_up_index, keep_bytes=options.checkpoint_hold_bytes),

@@ -186,6 +186,7 @@ class RaftNode:
         # The last index that was submitted to the applier.
         self._delivered = applier.applied
 
+        # Whether a received checkpoint is being installed, and whether one is being created for a follower.
         self._installing = False
         self._checkpointing = False
         self._retention = LogRetention(options)
@@ -207,11 +208,13 @@ class RaftNode:
         # The nodes to which a checkpoint is being sent.
         self._checkpoint_receivers: set[int] = set()
 
+        # A node that lost acknowledged entries could help elect a leader that is missing committed writes.
         self._is_vote_delayed = log.is_tail_lost()
         if self._is_vote_delayed:
             _log.warning("this node delays its vote, because its log may lack entries", max_s=options.vote_delay_s)
             core.set_vote_delayed(True)
         if not options.has_store:
+            # A node that is waiting for a replacement store cannot apply entries, so it must not become the leader.
             core.forbid_campaigns()
         # A copy of the core's status for other threads. It is replaced atomically, never modified.
         self.status: Status = core.status()
@@ -236,6 +239,7 @@ class RaftNode:
                 case WaitingReader():
                     barriers.append(self._barriers.begin_round(event.reader, self._ticks))
                 case _:
+                    # Any other event is a function that was posted to run on the Raft thread.
                     event()
         if barriers:
             self.core.read_index(barriers)
@@ -498,6 +502,7 @@ class RaftNode:
             on_done(False)
             return
         if not self._options.has_store:
+            # This node is replacing a damaged store. It restarts afterwards, and aligns its log then.
             self._install_replacement_store(directory, index, on_done)
             return
         if index <= max(self._committed, self._applier.applied):

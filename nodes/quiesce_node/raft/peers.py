@@ -583,7 +583,9 @@ class PeerLink:
                 address = to_internal_address(self.address)
                 async with open_peer_call(self.peer_id, address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
                     connected_at = clock()
+                    # Repeat this node's store health report, because the peer may have restarted or missed it.
                     self.send_replica_report(self._replica_report)
+                    # A probe is an empty batch. If the connection has ended, `send` raises the reason.
                     call.ended.add_done_callback(lambda _: self._wakeup.set())
                     while True:
                         while not self._queue and not self._probe_pending and not call.ended.done():
@@ -606,6 +608,7 @@ class PeerLink:
                     warned = True
                     _log.warning("a node cannot be reached at its internal port", peer=self.peer_id, error=str(error))
 
+            # Dropping messages is safe, because Raft resends whatever the peer still needs.
             self._queue.clear()
             self._queued_bytes = 0
             self._on_unreachable(self.peer_id)

@@ -86,7 +86,7 @@ def recover_raft_state(
         store_index, _ = state.applied
         if store_index > recovered.last_position.index > 0:
             # The store is ahead of the log. Either a crash interrupted a state transfer, or the log was truncated
-            # exactly at a record boundary.
+            # exactly at a record boundary. Acknowledged entries may be missing, so make the node delay its vote.
             mark_tail_lost(directory, options.disk)
         applied = log.state.base.index
         if options.has_store:
@@ -117,6 +117,7 @@ def recover_raft_state(
         _log.error("the Raft log is damaged in entries that are no longer needed", **recovered.damage.fields)
         rewrite_log(core, log, state.sync_applied_entries(), options)
     if state.membership is not None:
+        # Keep a copy in the log, so that the node still knows its peers if it loses its store.
         record_membership(log, state.membership, log.state.hard_state)
     _log.info(
         "log recovered",
@@ -217,6 +218,7 @@ def recover_log(
         DiskFailed: a disk operation failed.
     """
     disk = disk or Disk()
+    # A `.new` file is a segment whose creation was interrupted by a crash.
     for unfinished in disk.list(directory, ".new"):
         disk.remove(unfinished)
     paths = disk.list(directory, ".log")
@@ -240,6 +242,8 @@ def recover_log(
     # `path`, `data` and `length` now describe the last segment, which is the only one that can have a torn tail.
     state = replay.validate_final_state(path, length)
     if length < len(data):
+        # Disk damage can look like a torn write, so the tail may have been acknowledged. The marker makes the node
+        # delay its vote, and must be durable before the evidence is truncated.
         mark_tail_lost(directory, disk)
         disk.truncate(path, length)
 
@@ -422,7 +426,9 @@ class _LogReplay:
                 raise ValueError(f"entry {entry.index} does not follow entry {expected_index - 1}")
 
         self.segment_last_index = last_index
+        # Intact entries show where the log ends, even if damage was skipped earlier.
         self.is_end_unknown = False
+        # Track the lowest index that this segment wrote (None at first), to invalidate entries in older segments.
         self.replaced_from = min(first_index, self.replaced_from or first_index)
         if self.entries:
             log_end_index = self.entries[-1].index
@@ -450,7 +456,8 @@ class _LogReplay:
         """
         state = replace(self.state, hard_state=self.hard_state, last_index=0)
         if self.damage is not None and self.is_end_unknown:
-            # No entry follows the damage, so it is harmless only if the store has applied the whole log.
+            # No entry follows the damage, so it is harmless only if the store has applied the whole log. The latest
+            # state record shows where the log ended (`last_index`), and `applied` is the store's position, if known.
             applied = self.applied
             if applied is None:
                 raise self.damage

@@ -501,7 +501,7 @@ class PeerServer:
                 await call.read_hello()
             self._calls.add(call)
             try:
-                handler = self._find_handler(call)
+                handler = self._authenticate_and_route(call)
                 slot.release()
                 slot = self.connections.acquire(Principal(CallerClass.DAEMON, f"node-{call.caller.from_node_id}"))
                 response_frame = encode_frame(FrameKind.RESPONSE, await handler(call))
@@ -516,7 +516,7 @@ class PeerServer:
                 self._calls.discard(call)
                 call.close()
 
-    def _find_handler(self, call: IncomingCall) -> PeerHandler:
+    def _authenticate_and_route(self, call: IncomingCall) -> PeerHandler:
         """Authenticate a call, and return its handler. Raises WrongCertificate, WrongNode or Unavailable."""
         call.check_caller_certificate()
         call.check_receiver(self._node_id)

@@ -190,7 +190,7 @@ class ReplicaMonitor:
         diverged_nodes = list_diverged_members(applied)
         replicas = self._collect_reports()
         if node_id in diverged_nodes:
-            # Check again, because `_fault` may predate the entry that marked this node.
+            # Look for a fault now, because the monitor's cached result may predate the entry that marked this node.
             if self._find_fault() or not replicas.agrees_with_majority(node_id):
                 return None
             return RecordVerificationRequest(index=applied_index, cleared_nodes=[node_id])

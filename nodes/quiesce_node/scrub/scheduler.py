@@ -157,7 +157,8 @@ class Scrubber:
         # Clamp the saved start times, in case the clock was set back.
         self._progress = self._progress.limit_to(now_ms)
         is_due = self._progress.is_due(now_ms, self._period_ms)
-        if is_due and not self._progress.started_ms:
+        is_pass_running = bool(self._progress.started_ms)
+        if is_due and not is_pass_running:
             self._progress = replace(self._progress, started_ms=now_ms)
             _log.info("scrub started")
 
@@ -191,13 +192,13 @@ class Scrubber:
         store_id = self._progress.store_id
         task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S)
         try:
-            await asyncio.to_thread(self._prepare_step)
+            await asyncio.to_thread(self._create_checkpoint)
             self._obstacle = ""
             report = await run_worker(
                 SCRUB,
                 task,
                 node_id=self._identity.node_id,
-                choose_order=lambda: self._choose_order(store_id),
+                choose_order=lambda: self._choose_limits_or_abort(store_id),
                 silence_s=max(self._period_ms, DAY_MS) / 1000,
                 # A verification (the extra pass when a replica is faulty) must not run at idle priority: a repair is
                 # waiting for it, and the remaining nodes are busier than usual until then.
@@ -208,6 +209,7 @@ class Scrubber:
         except DamagedStore as error:
             _log.error("scrub could not take a checkpoint", error=error.message())
             report = ScrubReport(position=None, damage=DAMAGED_FILE)
+        # A state transfer may have replaced the store, in which case the report describes the old one.
         if store_id != self._get_store_id():
             return
 
@@ -222,7 +224,7 @@ class Scrubber:
         elif is_pass_finished:
             _log.info("scrub found no damage")
 
-    def _prepare_step(self) -> None:
+    def _create_checkpoint(self) -> None:
         checkpoint = self._data.scrub_checkpoint
         try:
             self._state.create_checkpoint(checkpoint, durable=False)
@@ -245,7 +247,7 @@ class Scrubber:
     def _is_urgent(self) -> bool:
         return self._verification is _Verification.RUNNING or self._progress.is_urgent(clock_ms(), self._period_ms)
 
-    def _choose_order(self, store_id: str) -> WorkerOrder:
+    def _choose_limits_or_abort(self, store_id: str) -> WorkerOrder:
         """Return the current throttle settings for the running worker, or raise _StepAborted to stop it."""
         if self.lacks_space():
             self._failure = "a scrub step was aborted because the disk was low on free space"

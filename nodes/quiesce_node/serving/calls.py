@@ -73,6 +73,7 @@ class ClientCalls:
         # The monotonic start time of each running scan or view, in seconds.
         self.scans: dict[ReadCall, float] = {}
         self.admission = admission
+        # Each scan holds one slot of this pool, which limits the number of open store views.
         self.views = self.create_pool("views", max_scans)
         # The timeout scope of each running read. Expiring a scope cancels its read.
         self.reads: set[asyncio.Timeout] = set()
@@ -208,7 +209,8 @@ class ReadCall:
         try:
             await self._scope.__aexit__(kind, error, trace)
         except TimeoutError:
-            # The read was cancelled. An emptied slot means that the pool evicted it.
+            # The scope has no deadline, and expires only to cancel the read. Either the pool of views evicted this
+            # scan, which empties its slot, or the node stopped serving it, for example because of a drain.
             if self._slot is not None and not self._slot.amount:
                 raise calls.views.build_error(self._slot.principal) from None
             raise calls.build_not_serving_error(self._cancel_reason) from None
@@ -220,6 +222,7 @@ class ReadCall:
                 self._slot.release()
                 del calls.scans[self]
             calls.reads.discard(self._scope)
+            # The serving gate counts the reads that it admitted, so that a drain can wait for them.
             if self._gated:
                 calls.gate.end_read()
 

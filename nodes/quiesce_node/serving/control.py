@@ -71,6 +71,7 @@ class ServingControl:
         on_soft_drain: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up the controller that takes this node out of service, for example during a drain, and brings it back."""
+        # The cluster's drain lease as of the last refresh. It may be for another node.
         self.lease: node_pb2.ReplicaLease | None = None
         self._node_id = consensus.node_id
         self._gate = calls.gate
@@ -163,14 +164,16 @@ class ServingControl:
             self.suspend_until_caught_up(f"it has been stuck at log index {applied_index} for {APPLY_STALL_S} s")
 
     def refresh_lease(self) -> None:
-        """Read the lease from the applied state, and drain this node or return it to service if that has changed.
+        """Read the drain lease from the applied state, and drain this node or return it to service accordingly.
 
-        Each lease is identified by its epoch. A node that is marked as diverged is drained as if it had a lease.
+        Each lease is identified by its epoch. A node that is marked as diverged is drained as if it had a lease, with
+        the placeholder `_DIVERGED_EPOCH`. The change is passed as an event to the gate, which admits client reads.
         """
         applied = self._state.store.state
         if get_drained_node_id(applied.lease) != get_drained_node_id(self.lease):
             self._wake_drain_watchers()
         self.lease = applied.lease
+        # Leases expire by log time, so keep this node's clock for new commands in step with it.
         self._proposals.clock.observe(applied.log_time_ms)
 
         own_lease = self.lease if get_drained_node_id(self.lease) == self._node_id else None
@@ -196,6 +199,7 @@ class ServingControl:
             )
             self._step_gate(LeaseGranted(own_lease.epoch, f"{own_lease.reason}, for {own_lease.owner}", own_lease.soft))
             if own_lease.soft:
+                # Backups use soft drains, so this is the cue to start the snapshot worker early.
                 self._on_soft_drain()
 
     def _step_gate(self, event: ServingEvent) -> None:

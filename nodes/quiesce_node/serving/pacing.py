@@ -114,7 +114,8 @@ class ProposalPacer:
 
         account = self._accounts.get(user) or self._accounts.setdefault(user, _ApplyAccount(user))
         if now_s - account.charged_at_s > _CONTENTION_S and not account.turn.locked():
-            # Forgive older work, because another leader may have charged for it already.
+            # The user has not proposed here recently. `_apply_seconds` also counts commands that another leader
+            # proposed and may have charged for, so treat the total so far as paid.
             account.charged_s = self._apply_seconds.get(user, 0.0)
             account.charged_at_s = now_s
 

@@ -170,6 +170,8 @@ class Proposer:
         proposed = self._build_command(**command)
         self._check_level(proposed)
 
+        # Backups and the cluster's own `system` database must keep working on a full disk. The sets below contain
+        # command names, which are matched against the keys of `command`.
         is_for_system = SYSTEM in (proposed.create_database.name, proposed.alter_schema.database)
         may_use_reserve = frees_space or is_for_system or not _BACKUP_COMMANDS.isdisjoint(command)
         needs_space = (
@@ -185,7 +187,8 @@ class Proposer:
 
         if is_for_system or _PACED_COMMANDS.isdisjoint(command):
             return raise_on_failure(await propose_now(timeout_s))
-        # These commands run alone because no work limit covers them. Even a repeated one copies a whole definition.
+        # No work limit bounds the cost of these commands, so each user may have only one in flight (`alone`). Even
+        # a command that merely repeats an earlier one copies a whole database definition.
         return raise_on_failure(
             await self.pacer.propose(proposed.user, propose_now, size=size, timeout_s=timeout_s, alone=True)
         )

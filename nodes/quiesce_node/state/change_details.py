@@ -59,6 +59,7 @@ def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: W
     values_left = HISTORY_COMPARED_VALUES
     for key, old in write_set.previous.items():
         if old is None or key in write_set.link_changes:
+            # The record is new, or was handled above.
             continue
         new = write_set.records.get(key)
         if new is None:
@@ -137,6 +138,7 @@ def _find_differing_fields(old_body: bytes, new_body: bytes, known_names: set[st
     new = _decode_fields(new_body)
     type_codes = None
     for name in old | new:
+        # Names that start with "@" are record metadata, not user fields.
         if old.get(name) == new.get(name) or name in known_names or name.startswith("@"):
             continue
         if name not in old or name not in new:

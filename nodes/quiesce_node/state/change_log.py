@@ -186,11 +186,13 @@ def record_write(
     if command.write.undoes:
         value += Change(undoes=command.write.undoes).SerializeToString(deterministic=True)
     if schema.dictionary_prefixes:
+        # A DICTIONARY index key points to its last writer (its owner), which cannot be derived from the records.
         owners = Change()
         _add_key_owners(owners, schema, write_set.indexes)
         value += owners.SerializeToString(deterministic=True)
     if command.write.statement_continues:
         value += Change(statement_continues=True).SerializeToString()
+        # The write read existing records, so it may have updated some.
     if write_set.previous:
         value += encode_updated_fields(schema, write_set, budget)
 
@@ -353,6 +355,8 @@ def _describe_altered_database(
     affected_classes = {old.owners[cluster_id].name for cluster_id in visible_drops if cluster_id in old.owners}
     described.dropped_from_classes.extend(sorted(affected_classes))
 
+    # Watchers are clients that follow the change log. They do not see hidden changes, and must read the database
+    # again (rescan) if records appear, disappear or move without individual record changes.
     change.hidden = new.importing or (not visible_drops and _get_visible_part(old) == _get_visible_part(new))
     if described.published or described.former_name:
         described.rescan = True

@@ -103,9 +103,11 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
     """
     kind = command.WhichOneof("command")
     if kind == "compare_replicas":
-        # Do not advance the time, or an idle change log would record a clock event for every comparison.
+        # This command only marks the entry after which the caller computes a digest of the store. Do not advance the
+        # time, or an idle change log would record a clock event for every comparison.
         return Outcome(done=Done())
     if kind in _DIRECT_STORE_COMMANDS:
+        # These commands read the store directly, so it must contain the effects of all earlier commands.
         working.flush(commands_done=position.number)
     _advance_log_time(working, command.time_ms)
     change_log.advance_time(working, command, position.index, position.number)
@@ -119,6 +121,7 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
             return Outcome(
                 open_session=working.sessions.open(session_id, command.session_owner, working.state.log_time_ms)
             )
+        # A standby or demoted cluster rejects some commands. Writes make this check themselves.
         roles.check_role_allows(working.state.replication, command)
         return _apply_atomically(working, command, kind, position)
     except QuiesceError as error:
@@ -146,12 +149,12 @@ def _log_unexpected_fault(position: CommandPosition, error: Exception) -> Quiesc
 
 def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
     """Apply a command other than a write, and record it in the change log. Roll back its changes if it fails."""
-    working.begin_command()
+    working.set_savepoint()
     databases_before = working.state.databases
     try:
         outcome = _dispatch_command(working, command, kind, position)
-        # A promotion's changes to the definitions are not recorded: they are not a user statement, and they precede
-        # the cluster's first snapshot.
+        # Promoting a standby (`change_role`) modifies database definitions. That is not recorded, because it is not a
+        # user statement, and it precedes the cluster's first snapshot.
         if working.state.change_log is not None and kind != "change_role":
             # Only these commands modify index entries. They start with a flush, so all pending entries are their own.
             entries = working.pending.families[INDEXES] if kind in _DIRECT_STORE_COMMANDS else {}
@@ -159,11 +162,12 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
         if working.pending.needs_flush:
             # This must be last: a write to the store cannot be rolled back.
             working.flush(commands_done=position.number + 1)
-        working.commit_command()
+        working.release_savepoint()
     except Exception as error:
         if working.can_roll_back:
             working.roll_back()
             if isinstance(error, _DETERMINISTIC_EXCEPTIONS):
+                # A bug that every replica hits alike. Convert it, so that only the command fails, not every node.
                 raise _log_unexpected_fault(position, error) from error
         raise
     return outcome
@@ -203,6 +207,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         write_set.commit()
     except QuiesceError as error:
         if error.scope is Scope.NODE:
+            # A local fault, such as a disk error, must stop this node: the other replicas will apply the write.
             raise
         outcome = to_failure_outcome(error)
     except _DETERMINISTIC_EXCEPTIONS as error:
@@ -234,6 +239,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     """Call the handler for a command of type `kind`, and wrap the result in an `Outcome`."""
     index = position.index
     if kind == "advance_clock":
+        # The caller has already advanced the log time, which is this command's only purpose.
         return Outcome(done=Done())
     if kind == "create_database":
         return Outcome(database=databases.create_database(working, command.create_database, index))
@@ -337,8 +343,8 @@ def _apply_lease_command(working: WorkingState, command: Command, kind: str, pos
     now_ms = state.log_time_ms
     if kind == "acquire_lease":
         if position.follows_lease_request:
-            # A lease's epoch is the index of its log entry. A second lease in the same entry would reuse the epoch of
-            # the first lease, so it is refused even if the first lease was already released.
+            # An earlier command in this log entry also requested a lease. A lease's id (epoch) is the index of its
+            # entry, so the two would share an id. Refuse the second, even if the first was already released.
             raise LeaseInUse(
                 node_id=command.acquire_lease.node_id,
                 owner="another request",

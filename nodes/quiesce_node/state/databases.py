@@ -259,6 +259,7 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     pending = working.pending
     if request.complete:
         _finish_index_build(working, schema, definition.id, log_index, failure=None)
+        # Delete the build's bookkeeping: its progress key, and the tombstones left by concurrent writes.
         pending.deleted_ranges.append((INDEXES, *keys.get_build_range(schema.id, definition.id)))
         return
 
@@ -268,7 +269,8 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     entries = dict(zip(request.keys[:], request.values[:], strict=True))
     changes = index_entries.reconcile_with_writes(working.store.engine, plan, entries) if entries else {}
     if plan.replaces_duplicates and working.state.change_log is not None:
-        # If the change log rejected the keys later, the build would not fail, and the leader would retry forever.
+        # The keys of a DICTIONARY index also go into the change log, so check now that they fit. An error here fails
+        # the build. A later error would only fail this step, and the leader would retry it forever.
         check_dictionary_keys(changes)
 
     progress = keys.BUILD_VALUE.pack(request.records_read, request.entries_added)
@@ -348,6 +350,7 @@ def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migratio
     New indexes are filled directly in the store, where they stay invisible until the definition is written, and are
     cleared again on failure. Everything else becomes a pending change, which is flushed together with the definition.
     """
+    # Each is a list of (index, record clusters): new indexes, and existing indexes that gain or lose those clusters.
     fills, additions, removals = migration
     if not (fills or additions or removals or result.dropped_clusters or result.dropped_indexes):
         return

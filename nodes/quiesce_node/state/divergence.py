@@ -34,7 +34,8 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
     # For each diverged node, the index of the log entry that marked it. This is stored as `named_at`.
     marked_at: dict[int, int] = {}
     for node, marked_index in state.diverged.named_at.items():
-        # A node reads all its records only if it was marked before the checkpoint, so older results cannot clear it.
+        # Clearing a node requires a comparison in which it read all its records, and it does that only while marked.
+        # A comparison from before the mark therefore cannot clear it.
         is_cleared = node in request.cleared_nodes and marked_index <= request.index
         if node in voters and not is_cleared:
             marked_at[node] = marked_index

@@ -78,11 +78,13 @@ class IndexChanges:
         for (_, rid), (index, old, new) in self._touched.items():
             for key in _subtract_keys(old, new):
                 if index.unique:
+                    # Deleted below, after checking that no other record has taken over the key.
                     released_keys.append((key, rid))
                 else:
                     indexes[key] = None
                 if index.is_building:
-                    # The build's checkpoint may still contain this entry. The tombstone stops it from being re-added.
+                    # An online build reads an older checkpoint, which may still yield this entry. The tombstone stops
+                    # the build from adding it back.
                     indexes[tombstone_key(key, rid if index.unique else b"")] = b""
             new_keys = _subtract_keys(new, old)
             added.append((index, new_keys, [rid] * len(new_keys)))
@@ -93,6 +95,7 @@ class IndexChanges:
             if index.unique:
                 indexes.update(_claim_unique_keys(write_set, index, new_keys, rids))
             else:
+                # A non-unique key ends with the record id, so it cannot conflict and needs no value.
                 indexes.update(dict.fromkeys(new_keys, b""))
 
 

@@ -29,20 +29,20 @@ class PendingChanges:
         self.prefilled_batch: Batch | None = None
         # (next position, number of records) by (database, record cluster), as of the last command.
         self.counters: dict[tuple[int, int], tuple[int, int]] = {}
-        # The undo log: (column family, key, previous value) for each change since `begin_command`, oldest first.
+        # The undo log: (column family, key, previous value) for each change since `set_savepoint`, oldest first.
         # None between commands.
         self._undo: list[tuple[str, bytes, object]] | None = None
 
-    def begin_command(self) -> None:
+    def set_savepoint(self) -> None:
         """Start recording an undo log for `roll_back`."""
         self._undo = []
 
-    def commit_command(self) -> None:
-        """Keep the changes since `begin_command`."""
+    def release_savepoint(self) -> None:
+        """Keep the changes since `set_savepoint`."""
         self._undo = None
 
     def roll_back(self) -> None:
-        """Undo all changes since `begin_command`, or since the last batch if that is newer."""
+        """Undo all changes since `set_savepoint`, or since the last batch if that is newer."""
         for family, key, previous_value in reversed(self._undo or ()):
             if previous_value is UNCHANGED:
                 self.families[family].pop(key, None)

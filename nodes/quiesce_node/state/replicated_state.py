@@ -58,9 +58,15 @@ class ReplicatedState:
     """
 
     def __init__(self, directory: Path, node_id: int, files: StoreFileSystem | None = None) -> None:
-        """Open the Raft state machine's store, and delete the checkpoints that do not belong to the current lease."""
+        """Open the Raft state machine's store, and delete stale checkpoints.
+
+        A backup's checkpoint lives only as long as the drain lease under which it was taken. A lease is identified
+        by its epoch.
+        """
         files = files or StoreFileSystem()
         self.node_id = node_id
+
+        # The callables below are hooks, which the daemon replaces after construction.
         self.on_lease_changed: Callable[[ReplicaLease | None], None] = lambda _: None
         # Called with the lease epoch and the log position after a checkpoint is taken.
         self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
@@ -71,12 +77,13 @@ class ReplicatedState:
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
-        # Called before applied entries are written to the store. It may block.
+        # Called before applied entries are written to the store. It blocks while the data directory is frozen.
         self.before_write: Callable[[], None] = lambda: None
         # The digests from recent replica comparisons, by log index. Never modified in place, so any thread may read it.
         self.digests: Mapping[int, bytes] = {}
         # The log index of the last checkpoint that this process installed, or 0.
         self.installed_index = 0
+
         self.store = Store(directory / "store", files)
         self.checkpoints = Checkpoints(directory / "checkpoints", files)
         # Held during `apply`, so that other threads can only take checkpoints between calls.
@@ -88,7 +95,10 @@ class ReplicatedState:
         # Entries and bytes that were applied since the last sync of the store.
         self._unsynced_entries = 0
         self._unsynced_bytes = 0
+        # The last lease seen by the change notification, so that `on_lease_changed` is only called for changes.
         self._notified_lease = self.store.state.lease
+
+        # The previous process may have stopped between the end of a lease and the deletion of its checkpoint.
         with close_on_error(self.store.close):
             self.checkpoints.remove_all_except(self._get_lease_epoch())
 
@@ -162,6 +172,7 @@ class ReplicatedState:
                 self._unsynced_entries += 1
                 self._unsynced_bytes += len(entry.data)
                 if self._pending_checkpoint is not None:
+                    # This also flushes.
                     self._create_checkpoint()
                     unflushed_bytes = 0
                 elif unflushed_bytes >= FLUSH_BYTES:
@@ -173,8 +184,10 @@ class ReplicatedState:
             if has_unflushed_changes:
                 self.before_write()
                 self._working.flush()
+            # Stop charging apply time to the user of the last command.
             self.stopwatch.switch_user(None)
 
+        # The entries are durable in the Raft log, so syncing only bounds how much is reapplied after a power failure.
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:
             self.sync_applied_entries()
         self._notify_lease_change()
@@ -252,6 +265,7 @@ class ReplicatedState:
         working = self._working
         commands_done = working.state.commands_applied
         last_index, _ = working.state.applied
+        # An empty store (index 0) has no previous entry to compare with.
         if last_index and entry.index != last_index + 1:
             raise DamagedStore(
                 path=self.store.directory, detail=f"log entry {last_index + 1} is missing before entry {entry.index}"
@@ -280,8 +294,10 @@ class ReplicatedState:
             # call, and each outcome can be megabytes in size.
             if awaited_ids is None or command.proposal_id in awaited_ids:
                 outcomes.append((command.proposal_id, outcome))
+            # Only a successful `checkpoint` command returns a log position. The leased node takes the checkpoint for
+            # its backup. With `verify`, other voters take one too, to compare their data with that backup.
             if outcome.HasField("log_position") and (
-                self._has_lease() or (command.checkpoint.verify and self._should_checkpoint_for_verification())
+                self._is_leased_node() or (command.checkpoint.verify and self._should_checkpoint_for_verification())
             ):
                 self._pending_checkpoint = outcome.log_position
             pending = working.pending
@@ -317,7 +333,7 @@ class ReplicatedState:
         lease = self._working.state.lease
         return lease.epoch if lease is not None else None
 
-    def _has_lease(self) -> bool:
+    def _is_leased_node(self) -> bool:
         lease = self._working.state.lease
         return lease is not None and lease.node_id == self.node_id
 

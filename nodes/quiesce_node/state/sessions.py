@@ -180,6 +180,7 @@ class Sessions:
         session_id = request.session_id
         sequence = request.sequence
         session = self._sessions[session_id]
+        # A share totals one user's sessions. Both collections are kept in least recently used order, for eviction.
         share = self._shares[session.owner]
         self._sessions.move_to_end(session_id)
         share.sessions.move_to_end(session_id)

@@ -110,10 +110,11 @@ def _decode_changes(working: WorkingState, request: ApplyChangesRequest) -> Sequ
 
 
 def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index: int) -> bool:
-    """Replay changes one primary command at a time, and advance the cursor. Return whether all of them were applied.
+    """Replay the primary's archived changes on this standby. Return whether all of them were applied.
 
-    Changes with the same log position belong to one command, and are applied atomically. Replay stops early after
-    touching too much data, and before or after a definition change. The sender then continues from the new cursor.
+    Changes with the same position in the primary's log came from one of its commands, and are applied atomically.
+    The cursor records the last position replayed. Stopping early is not an error: the sender resends the rest,
+    starting from the cursor. `log_index` is the current entry in the standby's own Raft log.
     """
     cursor = ArchiveCursor()
     cursor.CopyFrom(working.state.replication.cursor)
@@ -124,11 +125,13 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
         first = command[0]
         if _get_position(first) <= ChangePosition.from_message(cursor.position):
             raise _build_mismatch_error(first, "it is out of order")
-        # A definition change accesses the store directly, so it cannot share a request with other pending changes.
+        # A change to a database definition reads the store directly, where the unflushed effects of other changes
+        # are not visible. It must therefore be the only command replayed in this call.
         is_definition = first.HasField("schema")
         if follows_definition or (is_definition and number > 0):
             return False
         if touched_bytes >= _MAX_TOUCHED_BYTES:
+            # Bound the work per call. The request size does not, because a small change can touch large records.
             return False
 
         if is_definition:
@@ -136,6 +139,7 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
                 _apply_definition(working, change, log_index)
             follows_definition = True
         elif len(command) > 1:
+            # Only a definition command can produce several changes, one per affected database.
             raise _build_mismatch_error(first, "its command unexpectedly contains several changes")
         elif first.HasField("account"):
             _apply_account(working, first.account, log_index)
@@ -146,8 +150,9 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
         cursor.time_ms = first.time_ms
         _set_cursor(working, cursor, first)
         if not is_definition:
-            # Set a savepoint. A committed WriteSet cannot be rolled back, so a later failure must keep its cursor too.
-            working.begin_command()
+            # A rollback cannot undo the records just written. Move the savepoint here, so that a later failure does
+            # not rewind the cursor to before them.
+            working.set_savepoint()
     return True
 
 
@@ -251,7 +256,7 @@ def _apply_records(working: WorkingState, change: Change, log_index: int) -> int
 
 
 def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange, log_index: int) -> Changes:
-    """Add the changed records of one record cluster to a write set, and update its counters and page stamps.
+    """Add the primary's changes to one record cluster to a write set, and update that cluster's counters.
 
     Each row in `columns` is a complete record, a deletion, or a link change that is applied to the stored vertex.
     Returns the new values by record key, with None for deleted records.
@@ -289,6 +294,7 @@ def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange
 
     write_set.records.update(records)
     write_set.counters[database_id, cluster] = (columns.next_position, count)
+    # Stamp each changed page (a range of positions) with the log index, so that the next backup reads it.
     for page in {position >> keys.PAGE_SHIFT for position in positions}:
         write_set.pages[keys.RECORD.pack(database_id, cluster, page)] = keys.STAMP.pack(log_index)
     write_set.raise_highest_version(database_id, cluster, max(versions, default=1))
@@ -340,6 +346,7 @@ def _apply_definition(working: WorkingState, change: Change, log_index: int) -> 
         return
 
     primary_definition = change.schema.definition
+    # This frees the name but keeps the records. For a new database, it allocates an id and returns an empty schema.
     old_schema = _remove_old_definition(working, change)
     database_id = old_schema.id
     if primary_definition.id != database_id or primary_definition.name in working.state.databases:
@@ -419,9 +426,11 @@ def _build_local_definition(working: WorkingState, old: CompiledSchema, change: 
         elif local_index is not None and local_index.HasField("build"):
             # The index is complete on the primary, but not yet here.
             if plan_index(old.id, index).replaces_duplicates:
-                # A DICTIONARY index is the exception: all its entries arrived as key owners, so just clean up.
+                # A DICTIONARY index needs no local build, because its entries are archived and were already replayed.
+                # Only delete the build's progress key and tombstones.
                 working.pending.deleted_ranges.append((INDEXES, *keys.get_build_range(old.id, index.id)))
             else:
+                # Let the local build run, and keep the index unavailable to queries until it finishes.
                 index.build.CopyFrom(local_index.build)
                 index.build.on_primary = False
                 index.maintained = False

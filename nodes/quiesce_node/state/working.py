@@ -50,17 +50,17 @@ class WorkingState:
 
     # --- one command
 
-    def begin_command(self) -> None:
+    def set_savepoint(self) -> None:
         """Set a savepoint for `roll_back`. Changes to sessions are never rolled back."""
         self._rollback_state = self.state
-        self.pending.begin_command()
+        self.pending.set_savepoint()
 
-    def commit_command(self) -> None:
-        """Keep the changes since `begin_command`."""
-        self.pending.commit_command()
+    def release_savepoint(self) -> None:
+        """Keep the changes since `set_savepoint`."""
+        self.pending.release_savepoint()
 
     def roll_back(self) -> None:
-        """Undo all changes since `begin_command`, or since the last flush if that is newer."""
+        """Undo all changes since `set_savepoint`, or since the last flush if that is newer."""
         self.state = self._rollback_state
         self.pending.roll_back()
 

@@ -157,6 +157,7 @@ class ChangeLogView:
                 raise self._build_missing_change_error(ChangeKey.unpack(key).position)
             next_offset = offset + len(key) + len(value)
 
+            # All changes of a command have the same position, which is the start of their keys.
             is_batch_full = size_bytes >= max_bytes and key[: _POSITION.size] != last_key[: _POSITION.size]
             if key > end_key or is_batch_full:
                 position = ChangeKey.unpack(last_key).position if values else after
@@ -165,6 +166,7 @@ class ChangeLogView:
             size_bytes += len(value)
             last_key = key
 
+        # The scan ran out of changes. Unless there was nothing to read, it must have reached the recorded end.
         if after < state.last and next_offset != state.end_offset:
             raise self._build_missing_change_error(state.last)
         return StoredChanges(values, max(after, self.position), state.time_ms)

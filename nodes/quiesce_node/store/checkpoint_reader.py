@@ -48,6 +48,7 @@ def read_snapshot_databases(definitions: Iterable[Database], scan_meta: MetaScan
                 clusters_by_id[cluster_id].next_position = next_position
                 clusters_by_id[cluster_id].records = records
             elif next_position:
+                # Keep a dropped record cluster's next position, so that record ids stay unique if its id is reused.
                 message.allocation.dropped_clusters[cluster_id] = next_position
 
         allocation = message.allocation

@@ -89,7 +89,8 @@ def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping
     dropped = set()
     for table in tables:
         for key in (table.first_key, table.last_key):
-            # Skip the bounds of range deletions, which are shorter than data keys, and the write stamps.
+            # Skip keys that are not data: the bounds of range deletions, which are shorter, and the engine's own
+            # bookkeeping keys, which start at ANCHOR_KEY.
             if len(key) <= layout.size or key >= ANCHOR_KEY:
                 continue
             database_id, part_id = layout.unpack_from(key)

@@ -180,6 +180,7 @@ class Engine:
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
         if read_only:
+            # A checkpoint hard-links the live store's write-ahead log, so cut off whatever was appended since.
             _replace_wal_link_with_copy(directory)
         is_new = check_manifest(directory) is None
         check_wal_order(directory)
@@ -192,13 +193,15 @@ class Engine:
         mode = DBRecoveryMode.absolute_consistency() if strict_wal else DBRecoveryMode.point_in_time()
         options.set_wal_recovery_mode(mode)
         with self.translate_errors("opening"):
+            # The CHANGES column family is only created when the change log is first enabled.
             has_changes = not is_new and CHANGES in Rdict.list_cf(str(directory))
             families = {name: self._build_family_options(name) for name in FAMILIES if name != CHANGES or has_changes}
             self._db = Rdict(str(directory), options, families, access)
             self._families = {name: self._db.get_column_family(name) for name in families}
             self._handles = {name: self._db.get_column_family_handle(name) for name in families}
 
-        # Check that RocksDB recovered all column families to the same write. See `write_stamps.py`.
+        # Each write leaves a key with its number (a stamp) in every column family. Compare them, to check that RocksDB
+        # recovered all families to the same write. See `write_stamps.py`.
         with close_on_error(self.close):
             self._check_wal_is_newer_than_tables()
             stamps = {name: list(self._scan_stamps(name)) for name in families}

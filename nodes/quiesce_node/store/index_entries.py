@@ -214,6 +214,7 @@ def pay_for_entries(
     field_positions = {name: position for position, name in enumerate(dict.fromkeys(index.names))}
     read_fields = make_field_reader(list(field_positions))
     prices = ClassPrices(0, [index], (), field_positions)
+    # Only an index on a list can add many keys. Hidden databases are exempt, so that a recovery loses no records.
     checks_keys = checks_keys and _needs_key_check(schema, index)
 
     for key, value in rows:

@@ -95,14 +95,14 @@ class StoreLoader:
         self._indexes_by_cluster: defaultdict[tuple[int, int], list[IndexPlan]] = defaultdict(list)
         # The sum of the record hashes, which becomes the record cluster's checksum.
         self._hash_sums: Counter[tuple[int, int]] = Counter()
-        # Tracked only for a standby, so that a promotion can set version floors without reading the records.
+        # The highest record version. Tracked only for a standby, whose promotion needs it without reading the records.
         self._highest_versions: Counter[tuple[int, int]] = Counter()
         # The encoded (next record cluster id, next index id), by database id.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
         # The accounts and the replication state, by meta key.
         self._messages: dict[bytes, Account | Replication] = {}
-        # The keys of all loaded pages, for which `finish` writes page stamps.
+        # The keys of all loaded pages. `finish` stamps each with a log index, from which backups detect changes.
         self._pages: set[bytes] = set()
         self._workers = workers
         self._record_tables: list[Path] = []
@@ -176,6 +176,7 @@ class StoreLoader:
             path = self._allocate_table_path()
             self._record_tables.append(path)
             if self._workers is not None and self._workers.has_capacity():
+                # Pass the segments to the worker process through a temporary file.
                 spool_path = path.with_suffix(".segments")
                 spool_segments(spool_path, table_segments)
                 self._workers.submit(partial(write_spooled_table, path, key_prefix, spool_path))

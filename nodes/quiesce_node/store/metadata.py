@@ -102,6 +102,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
     """
     stored_format = engine.get(META, keys.FORMAT)
     if stored_format is None:
+        # A restore writes the format key last, so any data without it comes from an interrupted restore.
         for family in (RECORDS, META):
             if next(engine.scan(family, b"", get_prefix_end(b"")), None) is not None:
                 raise DamagedStore(path=engine.directory, detail="it contains an unfinished restore")

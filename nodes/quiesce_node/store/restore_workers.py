@@ -69,12 +69,14 @@ def digest_record_pages(
 
     def add_rows(digests: Iterable[_SegmentDigest]) -> None:
         nonlocal record_count
+        # These rows are only compared by content, so they need no location in the repository.
         new_rows = [SegmentRow(*digest, pack=0, offset=0, stored_length=0, stamp=0) for digest in digests]
         rows.extend(new_rows)
         record_count += sum(row.records for row in new_rows)
         on_progress(record_count)
 
     for number, database in enumerate(databases):
+        # Every page has a stamp (the log index of its last change), so the stamps serve as a list of the pages.
         stamps = reader.iter_page_stamps(database.id)
         while pages := list(islice(stamps, _TASK_PAGES)):
             if workers.has_capacity():

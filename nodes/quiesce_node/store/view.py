@@ -133,7 +133,7 @@ class StoreView:
             time.monotonic() >= self._earliest_deadline_s and time.thread_time() >= self._thread_deadline_s
         )
 
-    def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
+    def _iter_with_cpu_limit(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
             if self.is_out_of_time():
                 raise reasons.read_too_costly(count=len(items), seconds=READ_CPU_S)
@@ -230,11 +230,12 @@ class StoreView:
         limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
 
         def find_key_prefix(cluster: int) -> bytes | None:
+            """Return the record cluster's key prefix, or None to have its records reported as missing."""
             is_readable = cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster)
             return keys.CLUSTER.pack(schema.id, cluster) if is_readable else None
 
         try:
-            packed = pack_records_by_id(snapshot, self._iterate_in_time(ids), find_key_prefix, limit_bytes)
+            packed = pack_records_by_id(snapshot, self._iter_with_cpu_limit(ids), find_key_prefix, limit_bytes)
         except QuiesceError:
             raise
         except ValueError as error:
@@ -293,7 +294,9 @@ class StoreView:
         plan = plan_index(schema.id, schema.get_queryable_index(index_name))
         limit = limit or LOOKUP_LIMIT
         remaining_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
-        index_keys = [index_entries.parse_lookup_key(plan, key_json) for key_json in self._iterate_in_time(keys_json)]
+        index_keys = [
+            index_entries.parse_lookup_key(plan, key_json) for key_json in self._iter_with_cpu_limit(keys_json)
+        ]
 
         # Cache the record ids of each key, so that a repeated key does not scan the same tombstones again. A truncated
         # list is sufficient, because a repeat never returns more records than the first occurrence.
@@ -328,7 +331,7 @@ class StoreView:
         if index.unique or len(index_keys) == 1:
             return set()
         sought_keys = set(index_keys)
-        ranges = ((key, keys.get_prefix_end(key)) for key in self._iterate_in_time(sorted(sought_keys)))
+        ranges = ((key, keys.get_prefix_end(key)) for key in self._iter_with_cpu_limit(sorted(sought_keys)))
         first_entries = self._scan_with_iterator(
             INDEXES, lambda rows: scan_ranges(Cursor(rows), ranges, self._directory, first_only=True)
         )

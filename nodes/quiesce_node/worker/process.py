@@ -68,8 +68,8 @@ async def run_worker(
         program: the type of worker.
         task: the worker's input.
         node_id: used in error messages.
-        choose_order: polled ten times per second for the worker's resource limits. It raises an error to stop the
-            worker.
+        choose_order: polled ten times per second for the worker's resource limits (its "order"). It raises an error
+            to stop the worker.
         on_report: receives each report. The counts restart from 0 if the worker is replaced.
         silence_s: how long the worker may go without reporting. The default is long, because one page can take hours
             at a low rate limit. The coordinator has its own, shorter timeout.
@@ -91,6 +91,7 @@ async def run_worker(
     start = early_start or start_worker(program, idle=idle, silence_s=silence_s)
     try:
         while True:
+            # `idle` becomes whether the worker actually runs at idle priority.
             child, idle = await start
             async with contextlib.aclosing(child):
                 child.send_order(task)

@@ -40,7 +40,8 @@ class RepositoryWriteChecks:
             RepositoryUnreachable: the repository is not responding, which is not necessarily this node's fault.
             RepositoryStalled: the repository's file system hangs.
         """
-        # A file system can hang forever, whereas a request to a bucket eventually times out.
+        # Each running check ties up a thread, so do not pile them up. A second check of the same repository is allowed
+        # only for a bucket, whose requests eventually time out, whereas a file system can hang forever.
         is_hanging = repository in self._checking and not is_bucket_address(repository)
         if is_hanging or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check is still running. Make sure that this node's file systems are responding"

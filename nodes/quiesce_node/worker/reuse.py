@@ -84,6 +84,7 @@ def find_reusable_content(
         pack for pack, info in packs.items() if job_started_ms is not None and info.modified_ms >= job_started_ms
     }
 
+    # Collect the packs that may be orphans, and then subtract those that a manifest references.
     orphan_digests = set(own_packs)
     if full:
         base = None
@@ -168,6 +169,7 @@ def _select_best_base(
         if manifest.complete:
             # Only a snapshot of all databases shows which packs are sparse, because databases share packs.
             usable_packs -= _find_sparse_packs(table, pack_sizes)
+        # Only within one cluster's history do log indexes and record versions prove that data is unchanged.
         same_timeline = _is_earlier_in_cluster(manifest, cluster_id, log_position)
         return BaseSnapshot(repository, manifest, table, usable_packs, same_timeline=same_timeline)
     return None

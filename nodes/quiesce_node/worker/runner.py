@@ -235,6 +235,7 @@ class CheckpointWorkers:
         while program in self._running:
             replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
             await self._running[program].stop(replaced)
+            # This request's drain lease may have ended during the wait.
             self._check_lease(request)
         if self._shutdown_error is not None:
             raise self._shutdown_error
@@ -244,6 +245,7 @@ class CheckpointWorkers:
 
         def add_report(report: Report | None) -> None:
             if reports.full():
+                # Drop the oldest report. Nothing is lost, because reports contain running totals.
                 reports.get_nowait()
             reports.put_nowait(report)
 
@@ -272,24 +274,33 @@ class CheckpointWorkers:
     async def _run_worker(
         self, program: WorkerProgram[Report], task: CheckpointTask[_Request], on_report: Callable[[Report], None]
     ) -> None:
-        """Run a worker until it finishes, loses its lease or is asked to stop. Report a damaged checkpoint."""
+        """Run a worker on a checkpoint until it finishes, its job loses the drain lease, or it is asked to stop.
+
+        If the worker finds damage, `on_damage` is called, because a checkpoint shares its files with the store.
+        """
         request = task.request
         worker = self._running[program]
 
-        def choose_order() -> WorkerOrder:
+        def get_limits_or_abort() -> WorkerOrder:
             self._check_lease(request)
             if worker.stop_reason is not None:
                 raise worker.stop_reason
             return WorkerOrder(request.rate_limit, self.has_clients(), self._is_drained())
 
+        # A snapshot worker process may already have been launched when the drain began, to save its startup time.
         start = self._take_early_start() if program is SNAPSHOT else None
         try:
             await run_worker(
-                program, task, node_id=self.node_id, choose_order=choose_order, on_report=on_report, early_start=start
+                program,
+                task,
+                node_id=self.node_id,
+                choose_order=get_limits_or_abort,
+                on_report=on_report,
+                early_start=start,
             )
         except QuiesceError as error:
             # Losing the lease removes the checkpoint, which may be why the worker failed. If so, raise the real cause.
-            choose_order()
+            get_limits_or_abort()
             if isinstance(error, DamagedStore):
                 # A checkpoint that was deleted while being read is not evidence of a damaged store.
                 if self.data.find_checkpoint(request.epoch) is None:

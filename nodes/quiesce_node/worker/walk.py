@@ -303,6 +303,7 @@ def _encode_page(task: _PageTask, segments: Iterable[tuple[bytes, int]], sink: S
     database_number, cluster, page = task.page
     for segment, (raw, records) in enumerate(segments):
         yield_processor(len(raw))
+        # DATABASE_PAGE is a pseudo record cluster for database metadata, so it has no records to checksum.
         checksum = b"" if cluster == DATABASE_PAGE else segment_checksum(page, raw)
         row = SegmentRow(
             database=database_number,

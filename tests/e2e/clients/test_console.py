@@ -124,7 +124,7 @@ def test_check_reports_inconsistencies(cluster: Cluster) -> None:
         "#7:0: `in` points to #6:1, which does not exist",
         "#7:1: vertex #6:0 does not link back to this edge",
         "#7:1: the edge of class `Knows` has no `in` link",
-        "Problems: 3",
+        "problems found: 3",
     ):
         assert problem in answer.error
     run(cluster, "-c", "DROP DATABASE bad")

@@ -130,7 +130,7 @@ def test_switchover_can_be_retried_after_a_crash_at_each_step(primary: Cluster, 
     for failpoint in _FAILPOINTS:
         kill_during(standby, failpoint, "promote", "--after", token)
         if failpoint == _FAILPOINTS[0]:
-            wait_for_condition(standby, Kind.STANDBY_STOPPED, "To finish the promotion, run it again")
+            wait_for_condition(standby, Kind.STANDBY_STOPPED, "To finish the promotion")
         assert "has taken over" in read_refusal(primary, "standby", "demote", "--cancel")
     Shop(standby).run("standby", "promote", "--after", token)
     assert (accepts_writes(primary), accepts_writes(standby)) == (False, True)

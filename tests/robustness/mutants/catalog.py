@@ -491,7 +491,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "fill-overwrites",
         breaks="an import overwrites another record that has the same id",
         kill="pytest tests/unit/nodes/state/test_imports.py -k refused_bulk_load",
-        where="quiesce_node.state.writes.applier:_WriteApplier._find_existing_keys",
+        where="quiesce_node.state.writes.applier:_WriteApplier._verify_existing_records",
         changes={"stored_value != value": "False"},
     ),
     # P11: A restore is a new cluster.
@@ -699,7 +699,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="after a refused change, the cursor is behind the records",
         kill="pytest tests/integration/nodes/state/test_standby.py -k wrong_checksum",
         where="quiesce_node.state.standby:_apply_commands",
-        changes={"working.begin_command()": "pass"},
+        changes={"working.set_savepoint()": "pass"},
     ),
     Mutant(
         "standby-guesses-key-owners",

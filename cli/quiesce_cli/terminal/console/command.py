@@ -88,10 +88,12 @@ def run_console(
         session = SnapshotSession(backup_source, database)
         print_point(output, session.opened.point)
         if not targets:
+            # For --at and --before, `print_point` has already shown what is being read.
             output.print_message(f"Reading {session.opened}.", **session.opened.identify())
 
     with contextlib.closing(session):
         if database and backup_source is None:
+            # Fetch the definition to fail early if the database does not exist.
             session.database = session.client.raw.get_definition(database).name
         if statements:
             run_script(";\n".join(statements), session, output)

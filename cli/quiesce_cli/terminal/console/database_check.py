@@ -114,6 +114,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
             if link.parts not in state.records:
                 suspect_links.append(_SuspectLink(record.rid, path, link))
         class_name = document.class_name
+        # "E" is the base class of all edges.
         if class_name is not None and schema.is_subclass(class_name, "E"):
             edges.append((record.rid, document))
 
@@ -152,7 +153,11 @@ def _scan_records(session: ConsoleSession) -> Iterator[RawRecord]:
 
 
 def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], state: _CheckState) -> None:
-    """Check that each edge has an `out` and an `in` vertex, and that both vertices link back to the edge."""
+    """Check that each edge has an `out` and an `in` vertex, and that both vertices link back to the edge.
+
+    Vertices that do not exist are skipped, because the caller reports them as dangling links. That includes ids with
+    a negative cluster, which never refer to a stored record.
+    """
     endpoints = [edge.get(name) for _, edge in edges for name in ("out", "in")]
     vertex_rids = {endpoint for endpoint in endpoints if isinstance(endpoint, RID)}
     links_by_vertex: dict[RID, frozenset[RID]] = {}

@@ -160,6 +160,7 @@ class Interpreter:
             case Help(topic):
                 self._output.print_result({"help": topic}, display.format_help(topic))
             case Exit():
+                # The caller, `run`, handles EXIT.
                 pass
             case _:
                 assert_never(statement)
@@ -290,7 +291,7 @@ class Interpreter:
                 self._output.print_result(json_form, f"Current database is: {session.database} ({session.opened})")
             case Connect(database):
                 self._warn_ignored_options(database)
-                database_name = self._call_on_database_cluster(
+                database_name = self._switch_cluster_and_call(
                     database, lambda client: client.raw.get_definition(database.name).name if database.name else None
                 )
                 session.use_database(database_name)
@@ -300,13 +301,13 @@ class Interpreter:
                 self._output.print_result({"database": None}, "OK")
             case CreateDatabase(database):
                 self._warn_ignored_options(database)
-                self._call_on_database_cluster(database, lambda client: client.create_database(database.name))
+                self._switch_cluster_and_call(database, lambda client: client.create_database(database.name))
                 session.use_database(database.name)
                 self._print_current_database("Database created successfully.\n\n")
             case DropDatabase(dropped):
                 self._drop_database(dropped)
 
-    def _call_on_database_cluster(self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
+    def _switch_cluster_and_call(self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
         """Call `action` with a client for the database's cluster. If the address specifies a cluster, switch to it."""
         if database.cluster:
             return self._session.switch_cluster(database.cluster, action)
@@ -397,7 +398,7 @@ class Interpreter:
                 export_database(session, output, statement.arguments)
             case "EXPORT", "SCHEMA":
                 export_schema(session, output, statement.arguments)
-            case "EXPORT", _:
+            case "EXPORT", _:  # EXPORT RECORD
                 export_record(session, output, statement.arguments)
             case "IMPORT", _:
                 import_database(session, output, statement.arguments)
@@ -405,7 +406,7 @@ class Interpreter:
                 backup_database(session, output, statement.arguments)
             case "RESTORE", _:
                 restore_database(session, output, statement.arguments)
-            case _:
+            case _:  # CHECK DATABASE. The -v option is accepted but has no effect.
                 if statement.arguments.lower() not in ("", "-v"):
                     raise InvalidRequest(detail=f"CHECK DATABASE does not accept `{statement.arguments}`")
                 # Imported here, because it pulls in all the code for OrientDB's file formats.
@@ -657,6 +658,7 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
         raise InvalidRequest(detail="RESTORE DATABASE requires a file name and accepts no options")
     path = Path(file)
     target = session.database_name
+    # Only the database names are needed here, so skip verifying the file's data.
     point = open_user_file(path, session.passphrase_file, check_packs=False)
     names = [database.name for database in point.manifest.databases]
     run_recovery(
@@ -670,6 +672,7 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
         # The session may have switched to a cluster that this coordinator does not manage.
         expected_cluster_id=session.client.admin.members().cluster_id,
     )
+    # Reopen the database to discard the session's last result and current record, which came from the old one.
     session.use_database(target)
 
 
@@ -736,6 +739,7 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
     # A single statement is instead confirmed when it runs, because the prompt can then show exactly what it destroys.
     if len(pieces) > 1:
         output.confirm_change(lambda: describe_script_loss(pieces))
+        # The user confirmed the whole script, so do not ask again for each statement.
         output.confirmed = True
 
     interpreter = Interpreter(session, output)

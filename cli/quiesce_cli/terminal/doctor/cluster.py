@@ -48,8 +48,8 @@ def diagnose_cluster(report: HealthReport) -> Iterator[Diagnosis]:
         if is_complete:
             yield from (Diagnosis(topic, Severity.OK, text) for text in _list_healthy_texts(topic, matching, report))
 
-    # This is not a cluster condition, because operators who monitor conditions by metrics or scripts already have
-    # an alarm.
+    # The health report has no condition for a missing alarm. It would be a false alert for operators who watch the
+    # conditions through metrics or scripts, so only `quiesce doctor` warns about it.
     for coordinator in report.coordinators:
         if coordinator.answers and coordinator.lacks_alarm:
             yield Diagnosis(
@@ -100,6 +100,7 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
     """
     reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
     for condition in find_conditions(state):
+        # A key is (kind, subject). The empty subject refers to this machine's clock rather than a node's.
         is_own_clock = condition.key == (ConditionKind.CLOCK_SKEW, "")
         is_unreachable = condition.kind in (ConditionKind.CLUSTER_UNREACHABLE, ConditionKind.NODE_DOWN)
         if (is_own_clock or is_unreachable) and condition.key not in reported_keys:
@@ -115,7 +116,8 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
             "Use the same version as the nodes, because they reject requests that they do not recognize.",
         )
 
-    # With a daemon certificate, the credential is not a string but a function that signs new tokens.
+    # Only signed tokens contain an expiry time, so `expires_ms` is 0 for a user's token. It is also 0 with a daemon
+    # certificate, where the credential is a function that signs new tokens.
     token = credentials["token"]
     expires_ms = read_token_expiry_ms(token) if isinstance(token, str) else 0
     if 0 < expires_ms < state.now_ms + EXPIRY_WARNING_MS:
@@ -126,7 +128,8 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
             "Create an administrator account and log in with it. See docs/guide/security.md",
         )
 
-    # This is not a cluster condition, because an operator can do nothing to clear it.
+    # Log time, the timestamp on Raft entries, follows the majority's clocks but never goes back. The health report
+    # omits this problem, because an operator cannot clear it. A `clock_ms` of 0 means that a node reported no clock.
     ahead_ms = min((status.log_time_ms - status.clock_ms for status in state.statuses.values()), default=0)
     if ahead_ms > _MAX_LOG_TIME_AHEAD_MS and all(status.clock_ms for status in state.statuses.values()):
         yield Diagnosis(

@@ -178,6 +178,7 @@ def check_connections(daemon: HostedDaemon) -> Iterator[Problem]:
     """
     addresses = {to_client_address(address) for address in daemon.peer_addresses}
     if daemon.node_id:
+        # This daemon is a node rather than a coordinator, so it also needs the other nodes' internal ports.
         addresses |= {to_internal_address(address) for address in daemon.members.values()}
     peers = sorted(addresses - set(daemon.listen_addresses))
     with ThreadPoolExecutor(max(len(peers), 1)) as pool:
@@ -384,6 +385,7 @@ def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
     if DNS_NAME not in details.dns_names:
         yield make_error(f"{certificate} is not valid for the DNS name `{DNS_NAME}`", remedy)
     node_name = re.fullmatch(r"node-(\d+)", details.name)
+    # A replacement node (a successor) has a new id, but may keep using its predecessor's certificate.
     if daemon.node_id and node_name and not is_same_or_successor(daemon.node_id, int(node_name[1])):
         yield make_error(f"{certificate} belongs to {details.name}, but this is {daemon.name}", remedy)
     if expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:

@@ -153,6 +153,7 @@ def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterato
     """Yield the file name of each part of the support bundle, with a function that returns its contents.
 
     The most important parts come first, because later parts are truncated once the bundle reaches its size limit.
+    If the request for a part failed, its function raises that error instead of returning contents.
     """
     yield "doctor.txt", lambda: format_findings(report.findings)
     yield "versions.json", _collect_versions

@@ -1431,7 +1431,11 @@ class RawClient(base.RawClientBase):
         self._thread.run(self._async_client.ensure_schema_change(database, change, timeout_s))
 
     def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
-        """Open a consistent view of a database for a statement, and cache its definition for later queries."""
+        """Open a view, which holds a consistent state of a database on one node for all reads of a statement.
+
+        Also cache the database definition (its schema), so that later simple queries can run without a view. They
+        send the definition's digest for the node to detect schema changes, so nothing is cached without a digest.
+        """
         return super().open_view(database)
 
     def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:

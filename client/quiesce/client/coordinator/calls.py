@@ -95,7 +95,8 @@ class CoordinatorDispatcher:
         # Whether an earlier attempt may have taken effect even though it failed.
         maybe_applied = False
         has_response = False
-        # Whether any coordinator has replied that it is not the leader.
+        # Whether any coordinator has replied that it is not the leader. If so, a takeover may be under way, and
+        # connection failures are worth retrying even if there is only one address.
         awaits_leader = False
         while True:
             address = self._address
@@ -112,8 +113,8 @@ class CoordinatorDispatcher:
                 if has_response:
                     raise
 
-                # Both errors are safe to retry. The coordinator raises a different error if the call made a change
-                # that must not be repeated. A snapshot read continues after its timeout, and the retry gets the result.
+                # The next two errors are safe to retry. A call that already made an unrepeatable change never fails
+                # with RepositoryUnreachable. A snapshot read continues after its timeout, so the retry gets its result.
                 awaits_repository = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
                 if awaits_repository and await outage.wait_before_retry(error):
                     deadline_s = time.monotonic() + FAILOVER_S

@@ -247,6 +247,7 @@ class AsyncJobClient(ServiceClient):
         running_job_id = ""
         # When the current outage began, or 0 while connected.
         disconnected_s = 0.0
+        # All events so far. A new stream repeats earlier events, which the caller must not see twice.
         events: list[JobEvent] = []
         while True:
             try:
@@ -255,7 +256,7 @@ class AsyncJobClient(ServiceClient):
                         if update.HasField("job"):
                             running_job_id = update.job.id if update.job.state == JOB_STATE_RUNNING else ""
                         disconnected_s = 0.0
-                        _collect_events(update, events)
+                        _merge_and_deduplicate_events(update, events)
                         yield models.JobProgress.from_proto(update)
                 return
             except QuiesceError as error:
@@ -274,7 +275,7 @@ class AsyncJobClient(ServiceClient):
                 call = rpc.Jobs.Watch(kind=self._kind, job_id=running_job_id)
 
 
-def _collect_events(update: JobProgress, events: list[JobEvent]) -> None:
+def _merge_and_deduplicate_events(update: JobProgress, events: list[JobEvent]) -> None:
     """Append the update's new events to `events`, and copy the full list into `update.job` if it is present.
 
     After a failover, the stream repeats earlier events. These duplicates are removed from `update.events`.

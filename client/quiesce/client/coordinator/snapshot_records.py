@@ -299,6 +299,7 @@ class ServedDatabase:
         pending = deque[PageSummary]()
         # The number of records of the first pending page that were already yielded.
         page_offset = 0
+        # Start small and double with each request, so that a query that stops early fetches little data.
         page_count = _FIRST_PAGES
         while True:
             pending += islice(unrequested, page_count - len(pending))

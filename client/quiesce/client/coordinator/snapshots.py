@@ -169,6 +169,7 @@ class AsyncSnapshots(ServiceClient):
         )
         stream = stream_models(self._stream(rpc.Snapshots.Restore.with_request(request)), models.RestoreProgress)
         final_progress = (await _read_to_end(stream, on_progress)).proto
+        # The manifest of the state at `until` arrives outside the plan. Copy it in, as in the result of `plan_restore`.
         final_progress.plan.point_manifest = final_progress.point_manifest
         return models.RestorePlan.from_proto(final_progress.plan)
 

@@ -567,7 +567,7 @@ class NodeView:
         self, select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]], request: Request
     ) -> Response:
         """Send a read request to this view. It is retried only if the node is overloaded."""
-        attempts = self._prepare_read(request)
+        attempts = self._bind_request_to_view(request)
         while True:
             timeout_s = attempts.check_remaining_s(time.monotonic())
             try:
@@ -587,7 +587,7 @@ class NodeView:
 
         Failures are not retried on other nodes, because the view exists only on this node.
         """
-        attempts = self._prepare_read(request)
+        attempts = self._bind_request_to_view(request)
         timeout_s = attempts.timeout_s
         responses = self._calls.connections.read_stream(
             self._address,
@@ -606,13 +606,14 @@ class NodeView:
                 yield response
                 attempts.started_s = time.monotonic()
         except StatementTimeout:
+            # The statement ran out of time, which must not be handled as a node failure below.
             raise
         except QuiesceError as error:
             raise await self._handle_read_error(attempts, error) from None
         finally:
             await responses.aclose()
 
-    def _prepare_read(self, request: Any) -> RetryState:
+    def _bind_request_to_view(self, request: Any) -> RetryState:
         request.database = self.database.name
         request.view = self._id
         return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, self._options.check_remaining_s())

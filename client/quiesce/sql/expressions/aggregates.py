@@ -190,6 +190,7 @@ def group_rows(
 
         _, aggregates = group
         for aggregate, value in zip(aggregates, values, strict=True):
+            # An aggregate that collects values returns the items that it keeps, which count toward the memory limit.
             retained_items = aggregate.add(value)
             if retained_items is not None:
                 meter = SizeMeter()

@@ -202,6 +202,7 @@ def _convert_number(number: Any, target: ValueType, _: tzinfo) -> Any:
 
     if target is ValueType.DECIMAL:
         if isinstance(number, RoundedDouble):
+            # The literal had more digits than a DOUBLE can hold, so convert its original text.
             return Decimal(number.text)
         if isinstance(number, float) and not math.isfinite(number):
             raise OverflowError
@@ -210,8 +211,10 @@ def _convert_number(number: Any, target: ValueType, _: tzinfo) -> Any:
         # Java's BigDecimal has no negative zero.
         return decimal or decimal.copy_abs()
 
+    # The target is FLOAT or DOUBLE. A 32-bit `Float` is widened through its printed digits too.
     double = float(number.format_shortest() if isinstance(number, Float) and math.isfinite(number) else number)
     result = Float(double) if target is ValueType.FLOAT else double
+    # An infinite result is an overflow, unless the input was already infinite.
     if math.isinf(result) and not (isinstance(number, float) and math.isinf(number)):
         raise OverflowError
     return result
@@ -391,6 +394,7 @@ def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
 
     All numeric types are treated as one type. So are DATE and DATETIME, with a DATE treated as midnight in `zone`.
     """
+    # Keys are tagged with a type, because Python would otherwise treat TRUE and 1 as equal.
     if type(value) is int:
         return ("number", value)
     value_type = get_type(value)
@@ -399,7 +403,9 @@ def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
     if value_type in _NUMBER_TYPE_SET:
         is_finite = value.is_finite() if isinstance(value, Decimal) else isinstance(value, int) or math.isfinite(value)
         if not is_finite:
+            # Use the text, because NaN is not equal to itself.
             return ("number", str(float(value)))
+        # Use a float's printed digits, so that the DOUBLE 0.1 equals the DECIMAL 0.1.
         return ("number", Decimal(to_text(value)) if isinstance(value, float) else value)
     match value_type:
         case ValueType.DATE | ValueType.DATETIME:

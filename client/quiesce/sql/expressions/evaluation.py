@@ -106,6 +106,7 @@ def compile_expression(expression: syntax.Expression, context: EvaluationContext
         case syntax.MemberAccess(syntax.Field(base_name), name) if (
             base_name == syntax.CURRENT and syntax.CURRENT in context.variables
         ):
+            # `$current` is the row itself, so `$current.name` is the same as `name`.
             return _compile_field(name, context)
         case syntax.MemberAccess(syntax.Field("@this"), name):
             # Read the row itself rather than following its id, because the statement may have changed the record.
@@ -120,11 +121,13 @@ def compile_expression(expression: syntax.Expression, context: EvaluationContext
         case syntax.MethodCall(base, name, arguments):
             return _compile_call(name, [compile_expression(base, context)], arguments, context)
         case syntax.Arithmetic(operator, left, right):
+            # Except in a concatenation, a subquery operand is reduced to its single value.
             compile_operand = compile_expression if operator == "||" else compile_single_value
             evaluate_left = compile_operand(left, context)
             evaluate_right = compile_operand(right, context)
             return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
         case syntax.Negative(syntax.Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
+            # -2**31 fits in an INTEGER although 2**31 does not, so negating would give the wrong type. Likewise -2**63.
             return lambda _: _SMALLEST_INTEGERS[magnitude]
         case syntax.Negative(operand):
             evaluate_operand = compile_single_value(operand, context)
@@ -261,6 +264,7 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
         if not is_number(subscript) or get_type(value) in (ValueType.MAP, ValueType.BINARY):
             raise UnfitValue(detail=f"cannot use `{to_text(subscript)[:100]}` as a subscript of type {get_type(value)}")
         items = list_items(value) if is_collection(value) else []
+        # Fractions are truncated toward zero, so anything above -1 is a valid position.
         return items[int(subscript)] if -1 < subscript < len(items) else None
 
     return get_item
@@ -301,6 +305,7 @@ def _compile_call(
         return follow_edges
 
     function = get_builtin_function(name, len(arguments), is_method=bool(base))
+    # The meter charges the arguments and the result against the row's memory limit.
     call = function.call
     count_value = context.meter.count_value
     if function.takes_now:
@@ -391,6 +396,7 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
     if operator is syntax.Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
     if operator in (syntax.Comparator.IN, syntax.Comparator.NOT_IN) and _is_constant_list(expression.right):
+        # A constant does not depend on the row, so evaluate it once, on an empty row.
         is_member = compile_membership_test(right(ComputedRow({})))
         return lambda row: is_member(left(row)) is (operator is syntax.Comparator.IN)
 
@@ -414,6 +420,7 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
             # This is the most common filter in a scan. Reading the operands directly saves two calls per record.
             def compare_field_with_constant(row: SqlRow) -> bool:
                 value = row.get(name)
+                # Case does not matter for two integers, so they skip the collation lookup.
                 if type(value) is type(constant) is int or not ignores_case(row.class_name):
                     return test(value, constant)
                 return compare_with_collation(row)

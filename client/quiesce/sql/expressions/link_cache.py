@@ -181,6 +181,7 @@ class LinkCache:
             for index in range(next_index, end_index):
                 if index in buffered:
                     continue
+                # Limit the memory of buffered results, but always try the next item, to guarantee progress.
                 if index > next_index and buffered_bytes > COMPUTED_BYTES:
                     break
                 self._meter.computed_bytes = 0
@@ -189,6 +190,7 @@ class LinkCache:
                     buffered_bytes += self._meter.computed_bytes
                 except LinkCacheMiss:
                     if len(self._missing_rids) >= GET_IDS:
+                        # There are enough ids to fill one Get request.
                         break
             missing_rids = list(self._missing_rids)
             self._missing_rids = {}
@@ -196,6 +198,7 @@ class LinkCache:
             while next_index in buffered:
                 result, result_bytes = buffered.pop(next_index)
                 buffered_bytes -= result_bytes
+                # Restore the meter, because the consumer reads the size of this result from it.
                 self._meter.computed_bytes = result_bytes
                 yield batch[next_index], result
                 next_index += 1

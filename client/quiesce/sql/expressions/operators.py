@@ -198,7 +198,8 @@ def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
         case "*":
             return _EXACT.multiply(left, right)
         case "%":
-            # Follow BigDecimal.remainder, whose quotient has the left operand's scale minus the right operand's scale.
+            # Like BigDecimal.remainder, compute `left - integer_quotient * right`. The quotient's exponent determines
+            # the scale of the result. Java uses the difference of the operands' exponents, unless that drops digits.
             exponent = int(left.as_tuple().exponent) - int(right.as_tuple().exponent)
             quotient = _EXACT.normalize(_EXACT.divide_int(left, right))
             if quotient:
@@ -206,7 +207,7 @@ def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
             quotient = _EXACT.quantize(quotient, Decimal((0, (1,), exponent)))
             return _EXACT.subtract(left, _EXACT.multiply(quotient, right))
         case _:
-            # Keep the scale of the left operand, as BigDecimal.divide does.
+            # Division keeps the scale of the left operand, as BigDecimal.divide does.
             scale = Decimal((0, (1,), int(left.as_tuple().exponent)))
             return _EXACT.divide(left, right).quantize(scale, ROUND_HALF_UP, _EXACT)
 

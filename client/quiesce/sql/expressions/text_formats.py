@@ -64,7 +64,11 @@ def format_values(pattern: Any, *values: Any) -> str:
 
 
 def _format_value(value: Any, specifier: re.Match[str]) -> str:
-    """Format one value according to a specifier such as `%-10s`, `%05d` or `%,.2f`."""
+    """Format one value according to a specifier such as `%-10s`, `%05d` or `%,.2f`.
+
+    The rules follow Java's String.format: `%d` accepts only integer types, `%f` accepts only the other numeric types
+    and defaults to six decimal places, and null is printed as text by every specifier.
+    """
     _, flags, width, precision, conversion = specifier.groups("")
     is_supported = {"s": flags in ("", "-"), "d": not precision, "f": True}.get(conversion)
     is_left_aligned = "-" in flags

@@ -230,6 +230,7 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
     if unexpected.upper() in _UNSUPPORTED_CLAUSES:
         return StatementNotSupported(what=unexpected.upper(), instead="")
     expected = _format_expected_tokens(allowed, unexpected)
+    # Give a specific hint for `%s` and `%(name)s`, the placeholders of drivers such as psycopg.
     if placeholder := _FORMAT_PLACEHOLDER.match(text, error.pos_in_stream or 0):
         unexpected = placeholder[0]
         expected = "`?` or `:name` as a parameter placeholder"

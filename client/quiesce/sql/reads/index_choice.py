@@ -237,11 +237,13 @@ class _IndexChooser:
         # In descending order nulls come last, so an index that skips them still provides the first rows.
         omits_last_rows = descending and columns[first] is None and _skips_null(index, index.fields[first])
         if omits_last_rows:
+            # Restrict the field to non-null values, so that `_omits_records` accepts the index.
             columns[first] = [ALL_VALUES]
         source = None if self._omits_records(index, columns) else self._combine_columns(index, columns)
         if source is None:
             return None
         if omits_last_rows:
+            # That restriction did not come from WHERE, so it must not affect how the index is ranked.
             source = replace(source, selectivity=Selectivity(has_few_records=False, equal_fields=first, bounds=0))
         return IndexOrder(source, field_count=end, descending=descending, omits_last_rows=omits_last_rows)
 
@@ -284,10 +286,12 @@ class _IndexChooser:
         The result's selectivity ranks this index against others. It counts the fields with exact values, and the
         bounds (0 to 2) on the next field.
         """
+        # Start with the empty prefix, which covers the whole index.
         ranges = [build_prefix_range(b"")]
         equal_fields = 0
         bounds = 0
         for column in columns:
+            # Each field multiplies the number of ranges. Stopping early is safe, because it only makes them wider.
             if column is None or (equal_fields and _are_too_many_to_combine(ranges, column)):
                 break
             ranges = [KeyInterval(prefix + begin, prefix + end) for prefix, _ in ranges for begin, end in column]
@@ -326,6 +330,7 @@ def explain_class_source(
 
     `can_stop_early` means that the query needs only the first records in the order of `order_by`.
     """
+    # Pass no evaluation context, because EXPLAIN must not read records.
     choice = choose_indexes(class_name, where, order_by if can_stop_early else (), schema, None)
     condition_parts = [] if where is None else list(walk_expression(where))
     has_subquery = any(isinstance(part, Subquery) for part in condition_parts)
@@ -334,6 +339,7 @@ def explain_class_source(
     for index_ranges in choice.filters:
         lines += _explain_ranges(index_ranges, "+ AND" if lines else "+", has_subquery=has_subquery)
     if choice.order is not None:
+        # The query tries the indexes for WHERE first, and falls back to reading an index in ORDER BY order.
         start = "+ IF THAT HAS MANY RECORDS," if lines else "+"
         lines += _explain_ranges(choice.order.source, start, has_subquery=has_subquery)
         direction = "descending" if choice.order.descending else "ascending"
@@ -352,6 +358,7 @@ def _explain_unused_indexes(
 ) -> list[str]:
     """Explain why each index on a field in WHERE (`filtered`) or in ORDER BY (`ordered`) is not used."""
     if not schema.has_index_entries:
+        # A backup snapshot has no index entries, so there is nothing to explain about individual indexes.
         return []
     problems = dict(choice.problems)
     lineage = {to_lower_case(definition.name) for definition in schema.list_class_and_superclasses(class_name)}

@@ -232,6 +232,7 @@ class ClassReader:
                 raise _IndexUnsuitable
 
         if ties is None and order.omits_last_rows:
+            # The index ran out before enough rows were found. The rest would have null keys, which it does not store.
             raise _IndexUnsuitable
         return rows
 

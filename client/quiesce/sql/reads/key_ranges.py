@@ -234,6 +234,7 @@ class KeyRangeBuilder:
             _UnusableCondition: the predicate tests the field, but the index could miss matching records.
         """
         name = index_field.name
+        # A field is indexed either by its whole value, or by its items or map keys. Each operator needs one of these.
         by_value = index_field.by == IndexField.BY_VALUE
         match condition:
             case IsNull(Field(field), negated) if field == name and by_value:
@@ -253,6 +254,8 @@ class KeyRangeBuilder:
                 value = self._evaluate(operand)
                 group = _TYPE_GROUPS.get(index_field.key_type, ())
                 compatible_types = NUMBER_TYPES if index_field.key_type in NUMBER_TYPES else group
+                # Converting the field to an unrelated type could order its values differently than the index does.
+                # _UNKNOWN is a constant that EXPLAIN could not evaluate, so it has no type to check.
                 if value is not _UNKNOWN and get_type(value) not in compatible_types:
                     raise _UnusableCondition(f"{name} is converted to the type of the value on its left")
                 return self._build_comparison_ranges(index_field, _MIRRORED[operator], value)
@@ -354,6 +357,7 @@ class KeyRangeBuilder:
 
         context = self._context
         if context is None:
+            # Only EXPLAIN has no context. Evaluate in one that cannot read records, unless the operand may need them.
             if any(isinstance(part, Subquery | MemberAccess | Subscript) for part in parts):
                 return _UNKNOWN
             meter = SizeMeter()

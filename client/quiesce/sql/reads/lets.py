@@ -79,7 +79,11 @@ def _reads_row(part: Expression, global_names: Container[str]) -> bool:
 
 
 def extract_correlated_subqueries(select: Select) -> Select:
-    """Move each correlated subquery into its own LET variable, and reference that variable in its place."""
+    """Move each correlated subquery into its own LET variable, and reference that variable in its place.
+
+    A correlated subquery depends on the outer row, so it must run once per row, as LET variables do. A subquery that
+    already is the whole value of a LET stays where it is.
+    """
     lets: list[QueryVariable] = []
 
     def define_variable(part: Expression) -> Expression | None:

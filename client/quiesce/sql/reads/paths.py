@@ -131,7 +131,8 @@ class PathReader:
         links = self._context.links
 
         def iterate_edges(value: Any) -> Iterator[tuple[RID, str]]:
-            # Resolve the vertices now, because cache misses are only handled during this call, not during iteration.
+            # Reading an uncached vertex raises LinkCacheMiss, and the caller then fetches it and calls again. That
+            # only works during this call, so resolve the vertices now rather than in the lazy generator.
             vertices = list(resolve_records(value, links))
             return (
                 (link, direction)

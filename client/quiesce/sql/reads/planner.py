@@ -324,12 +324,14 @@ def _choose_source(target: Target, where: Expression | None, schema: Schema) -> 
         case IndexTarget(name):
             index = schema.get_index(name)
             if not schema.has_index_entries:
+                # The query runs on a backup snapshot, which stores only the definitions of indexes.
                 raise reasons.index_not_in_snapshot(index=index.name)
             check_usable(index)
             return ReadIndex(index.name)
         case QueryTarget(select):
             return SubqueryRows(plan_query(select, schema))
         case ValueTarget(value):
+            # `FROM value` is planned as `FROM (SELECT expand(value))`.
             return SubqueryRows(plan_query(_expand(value), schema))
         case MetadataTarget(name):
             return ReadMetadata(name)
@@ -384,6 +386,7 @@ def explain_plan(plan: QueryPlan, schema: Schema, *, sort_rows: int) -> list[str
     select = plan.select
     lines = _explain_source(plan, schema)
     if isinstance(plan.source, CountRecords | GlobalVariables):
+        # These lines already cover the whole query: a count reads no rows, and a global LET explains the rest itself.
         return lines
     if isinstance(plan.source, RowVariables):
         lines += ["+ FOR EACH RECORD", f"  {format_lets(select.lets)}"]
@@ -429,6 +432,7 @@ def _explain_source(plan: QueryPlan, schema: Schema) -> list[str]:  # noqa: C901
     """Return the EXPLAIN lines that describe where a plan's rows come from, including any nested plans."""
     match plan.source:
         case ScanClass(name):
+            # A count of 0 means that the query needs all rows.
             can_stop_early = plan.needed_row_count > 0
             return explain_class_source(
                 name, plan.select.where, plan.source_order, schema, can_stop_early=can_stop_early

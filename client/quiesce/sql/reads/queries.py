@@ -152,6 +152,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
             else:
                 name, evaluate = column
                 values[name] = context.meter.count_value(evaluate(row))
+        # Estimate the row's size for the memory limits. With `*`, it retains all the data of the source row.
         column_bytes = context.meter.computed_bytes + _COLUMN_BYTES * len(values)
         return ComputedRow(values, row.size if has_star else min(row.size, column_bytes))
 
@@ -333,7 +334,10 @@ class QueryExecutor:
     # --- sources
 
     def _read_source(self, plan: QueryPlan, expected_rows: int) -> Batches:
-        """Yield the unfiltered rows of a plan's source in batches. Scans are handled by `_read_stored_rows` instead."""
+        """Yield the unfiltered rows of a plan's source in batches. Scans are handled by `_read_stored_rows` instead.
+
+        `expected_rows` is how many rows the caller is likely to read, or 0 for all. It only limits read-ahead.
+        """
         source: RowSource = plan.source
         match source:
             case ReadRecords(ids, clusters):

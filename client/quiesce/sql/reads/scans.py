@@ -71,6 +71,7 @@ def compile_record_test(
     predicate = compile_condition(condition, context)
     names = list_used_fields([condition])
     if names is None:
+        # The condition needs the whole record.
         return lambda record: predicate(decoder.build_lazy_row(record))
     build_row = _compile_partial_row(names, decoder)
     # Do not memoize calls, because a function such as uuid() can return different results for the same fields.
@@ -88,6 +89,7 @@ def compile_record_test(
         try:
             fields_json = _encode_json(extract_fields(record.body))
         except DECODING_ERRORS:
+            # The body may be damaged. `build_row` falls back to decoding all of it, which reports the damage.
             return predicate(build_row(record))
         # The record cluster is part of the key because it determines the class, and thus the property types.
         key = (record.cluster, fields_json)
@@ -132,9 +134,11 @@ def _compile_partial_row(names: tuple[str, ...], decoder: RowDecoder) -> RowBuil
     """
     extract_fields = _compile_parser(names)
 
+    # The decoders depend only on the record cluster and the `@fieldTypes` annotation, which many records share.
     @lru_cache(maxsize=_CACHED_LAYOUTS)
     def list_field_decoders(cluster_id: int, field_types: str) -> Sequence[tuple[str, Callable[[bytes], Any]]]:
         if len(field_types) > MAX_FIELD_TYPES_BYTES:
+            # This is one of the DECODING_ERRORS, so `build_row` falls back to a lazy row.
             raise ValueError("`@fieldTypes` is too long for the cache")
         return [(name, decoder.compile_field(cluster_id, _encode_json(field_types), name)) for name in names]
 

@@ -59,6 +59,7 @@ def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence
 
     def changes_with_edges(name: str) -> bool:
         if name.startswith(("@", "$")):
+            # Other attributes and variables, such as `@version` and `$current`, may reflect the edges.
             return name not in ("@rid", "@class")
         return is_edge_field(name, documents, schema)
 
@@ -72,12 +73,14 @@ def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence
                 # A computed key may be the name of any field.
                 return not isinstance(key, syntax.CONDITIONS)
             case syntax.FunctionCall(name) | syntax.MethodCall(_, name):
+                # Value functions see only their arguments, whereas graph functions such as out() follow edges.
                 return to_lower_case(name) not in _VALUE_FUNCTIONS
             case syntax.Returning(projections):
                 # Without columns, RETURN yields whole records, including their edge fields.
                 return not projections
             case syntax.Select(unwind=unwind):
                 return any(map(changes_with_edges, unwind))
+        # Neutral nodes read no data themselves. What remains is a FROM target or unrecognized syntax.
         return not isinstance(node, _NEUTRAL_SYNTAX) and _may_contain_edges(node, schema)
 
     return any(map(may_read_edges, walk_syntax_tree(statement)))

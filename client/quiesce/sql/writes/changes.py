@@ -341,6 +341,7 @@ class WriteExecutor:
         """Run DELETE EDGE … FROM … TO …, and return the number of deleted edges.
 
         The candidates come from the vertices' edge fields. Each one's class and endpoints are checked before deletion.
+        If FROM or TO is omitted, `sources` or `destinations` is None, and that end of the edge is unrestricted.
         """
         with self._database.open_view() as view:
             schema = view.schema
@@ -416,7 +417,8 @@ class WriteExecutor:
                     plan = batched.plan_batch(chunk, reader)
                 count += self._write_plan(plan, records, is_last=is_last and len(chunk) == len(batch))
             except CONFLICTS:
-                # If there is no plan, a partly detached vertex no longer matches, which a retry cannot fix.
+                # Without a plan, the conflict came from `_recheck_batch`: a vertex that has already lost some of its
+                # edges no longer matches the condition. A retry cannot fix that.
                 if plan is None or retry == MAX_CONFLICT_RETRIES:
                     raise
                 back_off_after_conflict(retry)
@@ -428,9 +430,11 @@ class WriteExecutor:
                 continue
 
             if batched.deletes_vertices:
+                # Remember the removed links, so that a recheck does not mistake them for another writer's changes.
                 self._removed_links.add_writes(plan.writes, reader.view.schema)
             is_partly_detached = plan.detached_edges > 0
             if not is_partly_detached:
+                # Move on to the next chunk, starting with the records that did not fit into this write.
                 deferred_records = [record for record in chunk if record.rid in plan.deferred_rids]
                 batch = deferred_records + batch[len(chunk) :]
                 retry = 0

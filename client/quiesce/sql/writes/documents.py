@@ -126,6 +126,7 @@ def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context
                 document.update(editor.evaluate_content(content))
             case ReplaceContent(content):
                 fields = editor.evaluate_content(content)
+                # As in OrientDB, some fields survive CONTENT, such as the links between vertices and edges.
                 fields |= _select_preserved_fields(document, fields, context.schema)
                 for name in document.keys() - {"@class"}:
                     del document[name]
@@ -243,11 +244,13 @@ class _DocumentEditor:
                 raise StatementNotSupported(what="Changing @class", instead="")
             if isinstance(container, Document):
                 if isinstance(assignment.value, Subquery) and assignment.operator == "=":
+                    # A subquery returns a list of rows, but the property may take a single value.
                     value = _unwrap_subquery(value, find_declared_property(container, name, self._context.schema))
                 container[name] = self._converter.convert_field(container, name, value)
             else:
                 container[name] = self._converter.convert_item(declared, value)
         elif _is_list_position(container, key) and key <= len(container) + MAX_LIST_GAP:
+            # Assigning past the end of a list pads it with nulls.
             container.extend([None] * (key + 1 - len(container)))
             container[key] = self._converter.convert_item(declared, value)
         else:

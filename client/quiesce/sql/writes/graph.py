@@ -14,7 +14,7 @@ from typing import Any
 from quiesce import reasons
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, encode_document
 from quiesce.records.schema import Schema
-from quiesce.records.temporary_ids import is_allocated_id
+from quiesce.records.temporary_ids import is_generated_temporary_id
 from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.graph import find_edge_fields
@@ -56,7 +56,9 @@ def list_field_links(value: Any) -> list[RID]:
 
 
 def _can_have_target(link: RID) -> bool:
-    return 0 <= link.cluster <= MAX_CLUSTER_ID and (0 <= link.position <= MAX_POSITION or is_allocated_id(link))
+    return 0 <= link.cluster <= MAX_CLUSTER_ID and (
+        0 <= link.position <= MAX_POSITION or is_generated_temporary_id(link)
+    )
 
 
 def select_edge_fields(vertex: Document, schema: Schema) -> dict[str, Any]:

@@ -167,6 +167,7 @@ def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -
     definition = view.schema.get_index(index_name)
     if not definition.type.upper().startswith("UNIQUE"):
         raise InvalidRequest(detail=f"index `{index_name}` is not unique, so its keys cannot identify vertices")
+    # The entries are only compared with each other, so the database id in their prefix (0) does not matter.
     index = indexing.plan_index(0, definition)
     values = [decode_exact_json(key) for key in keys]
     if any(len(key_values) != len(index.fields) for key_values in values):

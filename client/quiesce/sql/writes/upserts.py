@@ -86,7 +86,9 @@ def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
         if not any(isinstance(part, Field) for part in walk_expression(equality.value))
     }
     for index in schema.definition.indexes:
+        # The equality that fixes each index field, or None. An equality cannot fix a field indexed by item or map key.
         key = [constants.get(Field(part.name)) if part.by == IndexField.BY_VALUE else None for part in index.fields]
+        # An index that is not maintained exists only as a definition, and does not enforce uniqueness.
         is_unique = index.maintained and index.type.upper().startswith("UNIQUE")
         if is_unique and all(key) and schema.is_subclass(class_name, index.class_name):
             return UpsertPlan(statement, class_name, equalities, tuple(filter(None, key)))

@@ -155,7 +155,7 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
             # If no replica is left to choose, keep the previous attempt's error, because that is the root cause.
             if failure is None or failed.step is not BackupStep.CHOOSE:
                 failure = failed.build_job_error()
-            is_retryable = _count_failure(job, failed)
+            is_retryable = _record_failed_attempt(job, failed)
             if not is_retryable or backup.failed_attempts >= timeouts.attempts:
                 return build_failure(failure)
             runner.add_event(f"failed on node {backup.node_id}, attempt {job.attempts}, step {failed.step}")
@@ -163,7 +163,7 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
     return Job(state=JOB_STATE_SUCCEEDED)
 
 
-def _count_failure(job: Job, failed: StepFailed) -> bool:
+def _record_failed_attempt(job: Job, failed: StepFailed) -> bool:
     """Record a failed attempt in the job, including its replica if it is at fault. Return whether a retry may help."""
     backup = job.backup
     step = failed.step
@@ -231,6 +231,9 @@ class BackupAttempt:
     async def run(self) -> None:
         """Perform all steps of a backup: choose and drain a replica, upload its checkpoint, and publish the manifest.
 
+        The attempt holds the cluster's drain lease, which reserves the replica for this job. The FENCE step renews
+        it just before publishing, to prove that the job still holds it.
+
         Raises:
             StepFailed, JobCancelled: the attempt stopped early. The lease is released first.
         """
@@ -238,6 +241,7 @@ class BackupAttempt:
         backup = self._backup
 
         await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
+        # A retry waits longer for a replica, to give a failed node time to restart.
         choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
         choice = self._wait_for_replica(backup.request.node_id, choose_ms)
         replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
@@ -334,6 +338,9 @@ class BackupAttempt:
     async def _check_node_access(self, *, is_new_repository: bool) -> None:
         """Check which nodes can write to the repository, so that the others are avoided when choosing a replica.
 
+        `is_new_repository` means that the cluster has never used the address. If no node can reach it, the backup
+        then fails instead of treating that as a temporary outage.
+
         Raises:
             NodeCannotWrite: no node can write to it.
         """
@@ -373,7 +380,7 @@ class BackupAttempt:
         backup = self._backup
         is_retry = self._job.attempts > 1
         # Insist on a replica that can be drained for half of the timeout. After that, a serving replica will do.
-        spare_wait_s = timeout_ms / 2000
+        spare_wait_s = timeout_ms / 2000  # half, in seconds
         while True:
             may_recover = is_retry
             try:
@@ -420,7 +427,9 @@ class BackupAttempt:
         node_id = self._backup.node_id
         leader_id = await self._nodes.transfer_leadership(0)
         if leader_id == node_id:
-            self._give_up_drain(ClusterDegraded(detail=f"node {node_id} is the leader, and no other node took over"))
+            self._skip_drain_or_raise(
+                ClusterDegraded(detail=f"node {node_id} is the leader, and no other node took over")
+            )
             return
         self._runner.report_progress()
         # The new leader refuses to drain a node until it has heard from all nodes, so wait for that.
@@ -428,7 +437,7 @@ class BackupAttempt:
         if replica.is_leader and replica.drain:
             raise ClusterDegraded(detail=f"node {node_id} became the leader again after the leadership transfer")
 
-    def _give_up_drain(self, error: ClusterDegraded) -> None:
+    def _skip_drain_or_raise(self, error: ClusterDegraded) -> None:
         """Fall back to a backup without a drain, because the cluster changed after the replica was chosen.
 
         Raise `error` instead if no drain was planned, or if the request requires one.
@@ -458,7 +467,7 @@ class BackupAttempt:
         await self._release_lease()
 
     async def _acquire_lease(self) -> ImpactTracker:
-        """Measure the baseline client latency, and then acquire the lease, which starts the drain if one is planned."""
+        """Measure the baseline client latency, then acquire the drain lease, which starts any planned drain."""
         backup = self._backup
         # After a takeover this commit never returns, which stops a former leader before it drains a replica.
         await self._runner.commit()
@@ -474,7 +483,8 @@ class BackupAttempt:
         try:
             await self._lease.acquire()
         except ClusterDegraded as error:
-            self._give_up_drain(error)
+            # The cluster can no longer spare the replica. A lease without a drain is still granted.
+            self._skip_drain_or_raise(error)
             await self._lease.acquire()
         backup.epoch = self._lease.epoch
         state = "is drained" if backup.drained else f"keeps serving ({backup.drain_reason})"

@@ -193,6 +193,7 @@ def _build_replica_status(
 
     match_index = leader.commit_index if is_leader or not member.HasField("match_index") else member.match_index
     status = response if isinstance(response, NodeStatus) else NodeStatus()
+    # Each node reports only its own backup settings, so the leader's member list does not contain them.
     backup_settings = _find_own_member(status)
     return ReplicaStatus(
         node_id=member.node_id,

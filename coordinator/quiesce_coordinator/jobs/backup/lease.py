@@ -38,10 +38,10 @@ def is_own_lease(lease: CurrentLease, job: Job) -> bool:
 
 
 async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> None:
-    """Release the job's lease, if it holds one, and delete its checkpoint.
+    """Release the job's drain lease, if it holds one, and delete the checkpoint on its replica.
 
-    If `epoch` is 0, the lease is looked up first. Transient errors are retried forever, so the caller must set a
-    timeout.
+    `epoch` identifies the lease. Pass 0 if it is unknown, and the lease is looked up first. Transient errors are
+    retried forever, so the caller must set a timeout.
     """
     node_id = job.backup.node_id
     while True:
@@ -89,7 +89,9 @@ class BackupLease:
         self.lost: asyncio.Future[QuiesceError] = self._loop.create_future()
 
     async def acquire(self) -> None:
-        """Acquire the lease on the job's replica, and set `epoch`.
+        """Acquire the drain lease on the job's replica, and set `epoch`, which is 0 until the lease is granted.
+
+        Any drain is soft: the replica fails its health checks, but still serves the calls that reach it.
 
         Raises:
             LeaseInUse: another owner holds the lease.
@@ -141,7 +143,7 @@ class BackupLease:
             self._renew_now.set()
 
     async def renew(self) -> None:
-        """Renew the lease, retrying until it expires, so that a leader election does not waste hours of work.
+        """Renew the drain lease, retrying until it expires, so that an election does not waste hours of work.
 
         Raises:
             LeaseLost: the lease expired or was released.

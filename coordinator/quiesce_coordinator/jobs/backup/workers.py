@@ -57,6 +57,8 @@ async def upload_pages(
     backup.data_bytes = manifest.totals.bytes_raw
     backup.uploaded_bytes = manifest.totals.bytes_uploaded
     backup.reread_reason = manifest.reread_reason
+    # An incremental backup skips unchanged pages, relying on the previous snapshot and on page stamps (the log index of
+    # each page's last write). If the checksums then do not match, the worker falls back to reading everything.
     if backup.reread_reason:
         runner.add_event(
             f"node {backup.node_id} read all records again, because the base snapshot or a page stamp was wrong: "

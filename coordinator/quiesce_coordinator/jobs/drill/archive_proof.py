@@ -76,7 +76,8 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
         return ""
     if previous.end < position:
         has_gap = any(gap.after >= previous.end for gap in timeline.outline.gaps)
-        if has_gap or snapshot.log_position.time_ms > previous.end_ms + _MAX_IDLE_MS:
+        has_archiving_stopped = snapshot.log_position.time_ms > previous.end_ms + _MAX_IDLE_MS
+        if has_gap or has_archiving_stopped:
             return ""
     archive = timeline.archive
     base = previous.snapshot
@@ -88,7 +89,7 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
     with pin_base_snapshot(repository, base, "a restore drill is reading it") as open_at:
         while True:
             try:
-                _compare_with_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
+                _check_matches_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
             except QuiesceError as error:
                 if not is_error(error, reasons.changes_do_not_fit) or until == position:
                     raise
@@ -114,7 +115,7 @@ def _wait_for_later_end(
     return None
 
 
-def _compare_with_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
+def _check_matches_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
     """Raise ChangesDoNotFit unless a recovery point contains the same databases and pages as a snapshot."""
     replayed = {(database.name, database.id) for database in point.manifest.databases}
     expected = {(database.name, database.id) for database in snapshot.databases}

@@ -179,6 +179,7 @@ class RunningDrill:
         expected_counts = {database.name: database.records for database in manifest.databases}
         actual_counts = await self._run_step(DrillStep.COUNT, cluster.count())
         self._reject_on_difference(find_count_mismatch(expected_counts, actual_counts))
+        # A failed assertion is raised last, because the drill must still find out whether the snapshot is damaged.
         assertion_error = await self._check_assertions()
 
         await self._run_step(DrillStep.STOP, cluster.stop())
@@ -232,6 +233,7 @@ class RunningDrill:
             until=end.position,
         )
 
+        # `point_manifest` describes the state after the archived changes were applied to the base snapshot.
         expected = decode_manifest(restored.point_manifest) if restored.point_manifest else base
         expected_counts = {database.name: database.records for database in expected.databases}
         if difference := find_count_mismatch(expected_counts, await self._cluster.count()):

@@ -82,7 +82,8 @@ class RecoveryProcesses:
         """Resolve the request's snapshot in place, so that all attempts recover the same state.
 
         This sets `snapshot_id`, and also `point` for a recovery target or an undo. `latest` prefers the snapshots of
-        this cluster's lineage.
+        this cluster's lineage: the cluster itself and the clusters that it was restored from. A partial recovery
+        writes selected records into an existing database, so its snapshot must be part of that database's history.
 
         Raises:
             OutsideRecoveryWindow: the archive does not cover the target.

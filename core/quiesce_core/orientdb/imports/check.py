@@ -354,6 +354,7 @@ class ImportCheck:
         """For a merge, report a conflict for each key in `lookups` that already exists in the target database."""
         if self.client is None or self.merge is None:
             return
+        # A key may contain links, which must be looked up by the record ids that they will have after the merge.
         remap_rid = RecordConverter(self.plan).link_checker.remap_rid_text
         lookups_by_index: dict[str, list[tuple[KeyLookup, list[Any]]]] = {}
         for lookup in lookups:

@@ -129,11 +129,13 @@ class _Importer:
         """Check that the target can be used, and drop an unfinished import's leftovers if the options allow it.
 
         Return the definition of the target database for a merge, or None if the import creates a new database.
+        A new database is loaded under `_hidden_name`, which differs from the target name only with `replace_empty`.
         """
         if self.options.merge:
             return await self._prepare_merge_target()
         check_database_name(self._hidden_name)
         if self._client is None:
+            # Only a dry run can work without a cluster.
             return None
         if self.options.replace_empty:
             existing = await self.client.raw.get_definition(self._database)

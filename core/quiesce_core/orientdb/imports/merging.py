@@ -201,6 +201,7 @@ class DatabaseMerge:
             )
 
         if rules.constraints:
+            # Raises if the body is not a valid document.
             validate_and_read_class(record.body, where)
             try:
                 _, values = rules.read_fields(record.body)
@@ -287,6 +288,7 @@ class DatabaseMerge:
         names = {kept.id: add_cluster(kept.name, kept.id) for kept in filter(self._can_keep_cluster_id, needed)}
         names |= {cluster.id: add_cluster(cluster.name) for cluster in needed if cluster.id not in names}
         placeholders = {old: add_cluster(f"missing_{old}") for old in sorted(dangling_cluster_ids - names.keys())}
+        # This record cluster stores the mapping from the file's record ids to the new ones.
         mapping_name = "" if self._options.delete_rid_mapping else add_cluster(MAPPING_CLUSTER)
         return MergeClusters(definitions, names, placeholders, mapping_name)
 

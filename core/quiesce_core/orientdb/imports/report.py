@@ -117,9 +117,11 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
         notes=notes,
         dry_run=options.dry_run,
         merged=options.merge,
+        # Ids from FIRST_NEW_CLUSTER on are provisional ids for records that had none, so they have not moved.
         moved_clusters={
             old: new for old, new in plan.rid_map.clusters.items() if old != new and old < FIRST_NEW_CLUSTER
         },
+        # A dry run reports the error that the real import would raise.
         error=faults.build_error(survey.path) if options.dry_run and not plan.skips_invalid_records else None,
         duplicate_keys=faults.conflict_count,
         duplicate_keys_listed=faults.conflicts,

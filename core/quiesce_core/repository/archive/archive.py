@@ -158,9 +158,9 @@ class Archive:
         positions = list(map(_get_index_and_number, map(_get_position, changes)))
         if positions != sorted(positions) or (positions and not end.position < positions[0] <= positions[-1] <= until):
             raise ValueError(f"the changes are not in order after {end.position}, up to {until}")
-        self._prepare_append(end)
+        self._check_end_and_take_over(end)
         if changes:
-            self.prepare_keys()
+            self.reload_and_lock_keys()
 
         # Split into files of at most FILE_BYTES, but never between two changes at the same position.
         messages = list(map(Change.SerializeToString, changes))
@@ -182,10 +182,10 @@ class Archive:
         Raises:
             ArchiveAdvanced: another writer appended first. Continue from `read_end`.
         """
-        self._prepare_append(end)
+        self._check_end_and_take_over(end)
         return self._write_file(end, until, time_ms, gap=reason or "the reason is unknown")
 
-    def prepare_keys(self) -> None:
+    def reload_and_lock_keys(self) -> None:
         """Reload and lock the keys before changes are written. A master key that was rotated out may be compromised."""
         repository = self.repository
         repository.reload_rotated_keys()
@@ -198,7 +198,7 @@ class Archive:
                 repository.lock_object(name)
             _LOCKED_KEY_SLOTS.add(slot)
 
-    def _prepare_append(self, end: ArchiveEnd) -> None:
+    def _check_end_and_take_over(self, end: ArchiveEnd) -> None:
         """Check that `end` is not stale, and clean up if another writer wrote the last file."""
         was_paused = abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS
         if was_paused and (self.find_last_number() or 0) > end.number:
@@ -240,6 +240,7 @@ class Archive:
         if events:
             messages = [data for change, data in zip(changes, messages, strict=True) if not change.HasField("event")]
             changes = [change for change in changes if not change.HasField("event")]
+        # If the nodes' clocks disagree with ours in either direction, flag this file's timestamps as unreliable.
         is_skewed = self.are_nodes_behind or until_ms - written_ms > CLOCK_TOLERANCE_MS
         span = ArchiveSpan(
             after=end.position,
@@ -414,7 +415,8 @@ class Archive:
                 continue
             if newest_damage is None:
                 return end
-            # Continue at the position of this intact file, but after the numbers of the damaged files.
+            # Continue at the position of this intact file, but after the numbers of the damaged files. Each file
+            # stores its predecessor's digest, which is unknown here and therefore left empty.
             return msgspec.structs.replace(end, number=newest_damaged_number, digest="")
 
         if newest_damage is not None:

@@ -86,12 +86,12 @@ class ArchiveChain:
     def find_gap_after(self, number: int) -> ArchiveSpan | None:
         """Return the gap between the archive of generation `number` and its successor's archive, or None.
 
-        There is a gap if the old primary's archive ends before the takeover, or if the new primary's archive starts
-        after its promotion.
+        A generation is one cluster in a series of primaries, each a promoted standby of the one before. There is a
+        gap if the old primary's archive ends before the takeover, or if the new one's starts after its promotion.
         """
         timeline = self.generations[number].timeline
         if (takeover := timeline.takeover) is None:
-            return None
+            return None  # no standby has replaced this cluster
         last = timeline.outline.spans[-1]
         if last.until < takeover.position:
             return ArchiveSpan(
@@ -103,7 +103,7 @@ class ArchiveChain:
             )
 
         if number + 1 == len(self.generations):
-            return None
+            return None  # the chain contains no archive of the successor to compare with
         successor = self.generations[number + 1].timeline
         if _begins_at_promotion(successor):
             return None

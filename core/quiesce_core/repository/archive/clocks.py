@@ -50,7 +50,7 @@ def find_wrong_times(jumps: Sequence[ClockJump]) -> Iterator[tuple[Interval, boo
     matched_indexes: set[int] = set()
     for index, jump in enumerate(jumps):
         if not jump.is_certain and jump.step_ms <= _MAX_TRUSTED_DOWNTIME_MS:
-            continue
+            continue  # a pause this short is assumed to be real downtime
         unmatched_indexes.append(index)
         # Try the runs that end with this jump, shortest first.
         for first in reversed(range(len(unmatched_indexes) - 1)):

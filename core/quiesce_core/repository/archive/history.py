@@ -131,9 +131,11 @@ class ArchivedStatement:
             self.changes_schema = True
             self.schema_description = describe_schema_change(change.schema)
             self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
+            # List the classes that lost record clusters, without adding to their counts.
             self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
 
         for cluster in change.clusters:
+            # A hidden record cluster is still being loaded by an import, merge or recovery, so clients see no change.
             if not cluster.hidden:
                 count = len(cluster.positions)
                 created = sum(cluster.created)

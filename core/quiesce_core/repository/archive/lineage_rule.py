@@ -226,9 +226,11 @@ class LineageRule:
             return [timeline for timeline in candidates if timeline.snapshots]
 
         def is_relevant(timeline: Timeline) -> bool:
-            # A staging cluster descends from production, but does not continue it. Its name selects only itself.
+            # Ignore relatives that the selector does not match. For example, a staging cluster restored from
+            # production must not make the name of either one ambiguous.
             if timeline.snapshots:
                 return timeline.snapshots[0].cluster_id in lineages
+            # Without a snapshot, the cluster's name is unknown, so any archived range counts.
             return bool(timeline.outline.spans)
 
         # The youngest cluster has the most selected clusters among its ancestors.
@@ -307,7 +309,7 @@ class LineageRule:
         namesakes = [snapshot for snapshot in continued if snapshot.cluster_name == lineage.name]
         return [*namesakes, *self.list_trials(lineage.cluster_id)]
 
-    def check_markers(self, cluster_id: str) -> None:
+    def refuse_invalid_promotion_markers(self, cluster_id: str) -> None:
         """Raise SeveralClusters if an invalid marker makes it unclear where a cluster's history ends."""
         if self._get_succession(cluster_id).invalid_markers:
             raise self.build_choice_error(self.window.list_timelines(cluster_id))
@@ -337,7 +339,8 @@ class LineageRule:
     ) -> QuiesceError:
         """Build a SeveralClusters error that explains how to select each of the timelines and their successors.
 
-        `base_ids` maps a timeline to the snapshot from which it can restore the requested target.
+        `base_ids` maps a timeline to the snapshot from which it can restore the requested target. Successors are
+        found through promotion markers, the repository objects that record which standby took over from a cluster.
         """
         base_ids_by_timeline = {timeline.id: base_id for timeline, base_id in (base_ids or {}).items()}
         timeline_ids = [timeline.id for timeline in timelines]

@@ -97,6 +97,8 @@ class ArchiveOutline:
         is_next_number = numbers.start == self.numbers.stop
         breaks_chain = bool(self.spans) and header.previous != self.digest
         if not is_next_number or breaks_chain:
+            # A mismatch means that a file was replaced, unless `previous` is empty: a writer leaves it empty on
+            # purpose when it continues after a damaged file.
             if is_next_number and header.previous:
                 self.unchained_numbers.append(numbers.start)
             self.add_loss(numbers.start, spans[0].after, spans[0].after_ms)
@@ -108,7 +110,10 @@ class ArchiveOutline:
         self.digest = digest
 
     def add_loss(self, next_number: int, until: ChangePosition, until_ms: int) -> None:
-        """Append a gap that reaches `until`, for the files from the current end up to, but excluding, `next_number`."""
+        """Append a gap that reaches `until`, for the files from the current end up to, but excluding, `next_number`.
+
+        If there are no such files, the gap marks a break in the chain of digests that links consecutive files.
+        """
         if lost := range(self.numbers.stop, next_number):
             reason = f"change file {lost[0]} is" if len(lost) == 1 else f"change files {lost[0]} to {lost[-1]} are"
             reason += " missing or damaged"
@@ -120,6 +125,7 @@ class ArchiveOutline:
             after = self.spans[-1].until
             after_ms = self.spans[-1].until_ms
         else:
+            # The first files are lost, so the start is unknown. The gap covers all earlier positions, but no time.
             after = ChangePosition(0)
             after_ms = 0
         until = max(after, until)
@@ -128,7 +134,7 @@ class ArchiveOutline:
             ArchiveSpan(after=after, after_ms=after_ms or until_ms, until=until, until_ms=until_ms, gap=reason)
         )
         self.numbers = range(self.numbers.start, next_number)
-        self.digest = ""
+        self.digest = ""  # the digest of a lost file is unknown
 
 
 def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
@@ -186,9 +192,10 @@ def describe_archive(
     Files that are missing or have the wrong size become gaps. Other corruption may be visible only through
     `damaged_names`, which defaults to the objects that repository checks marked as damaged.
 
-    Complete groups of files are listed again only in rotation. With more than RELISTED_GROUPS groups, a newly lost
-    file may therefore show up only in a later call. Pass `trust_summaries=False` to list every group and read every
-    file header.
+    Change files are stored in groups, and each full group has a summary object. To save requests, the process
+    remembers which groups were complete, and each call lists only RELISTED_GROUPS of them again, in rotation. A newly
+    lost file may therefore show up only in a later call. Pass `trust_summaries=False` to list every group and read
+    every file header.
     """
     if damaged_names is None:
         damaged_names = markers.read_damaged_objects(archive.repository.objects)
@@ -291,8 +298,8 @@ def _read_listed_headers(
 
     `infos` is the group's listing, keyed by file number. The numbers in `damaged` are skipped.
     """
-    # A listing may miss a file that was written while it ran, and yet include the next file. That can happen only
-    # after the recorded end, so try all numbers from there on. A size of 0 means "unknown".
+    # A listing may miss a file that was written while it ran, and yet include the next file. The files up to the
+    # writer's end marker (`recorded_end`) already existed, so only unlisted numbers after it are worth trying.
     unlisted = range(0)
     if recorded_end and infos:
         unlisted = range(max(recorded_end.number + 1, min(infos)), max(infos))
@@ -301,7 +308,7 @@ def _read_listed_headers(
     unread_sizes: dict[int, int] = {}
     for number in sorted({*infos, *unlisted} - damaged):
         if number not in infos:
-            unread_sizes[number] = 0
+            unread_sizes[number] = 0  # size unknown
         elif (remembered := memory.files.get(infos[number])) is not None:
             headers.append(remembered)
         else:

@@ -141,8 +141,10 @@ class Timeline:
     def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
         """Return the range from a snapshot to the end of the unbroken archive span that contains it.
 
-        If no span continues the snapshot, the range covers only the snapshot itself. Returns None if the archive
-        shows that the snapshot comes from a different log, normally because its checkpoint is not in the span.
+        If no span continues the snapshot, the range covers only the snapshot itself.
+
+        A snapshot is read from a checkpoint, whose creation is also recorded in the archive. If the span contains the
+        snapshot's position but not that event, the two come from different logs, and the result is None.
         """
         position = get_snapshot_position(snapshot)
         time_ms = snapshot.log_position.time_ms

@@ -68,7 +68,7 @@ def read_key_file(path: Path) -> KeyFile:
         try:
             kit = parse_kit(text.replace("\r\n", "\n"))
             for repository in kit.repositories:
-                parse_repository_address(repository.address)
+                parse_repository_address(repository.address)  # only to validate it
         except (ValueError, UnsupportedAddress) as error:
             detail = f"this recovery kit is damaged: {str(error).rstrip('.')}. Compare it with another copy"
             raise FileUnusable(file=path, detail=detail) from None
@@ -77,7 +77,8 @@ def read_key_file(path: Path) -> KeyFile:
     keys = [line.strip() for line in text.splitlines() if line.strip()]
     if not keys:
         raise FileUnusable(file=path, detail="the key file is empty")
-    # A generated key that was typed from a printout may be wrapped over several lines.
+    # A generated key that was typed from a printout may be wrapped over several lines. `list_spellings` is empty
+    # unless its argument looks like a complete generated key, so passphrases are never joined.
     has_generated_key = any(list_spellings(key) for key in keys)
     joined_lines = " ".join(keys)
     if not has_generated_key and list_spellings(joined_lines):

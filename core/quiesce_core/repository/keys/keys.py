@@ -146,6 +146,8 @@ def generate_key() -> str:
 def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) -> Keyring:
     """Return the master keys of a repository, by opening one of its key slots with a key from `key_file`.
 
+    A key slot is a repository object that contains the master keys, encrypted with one user's key.
+
     A recovery kit also carries its own copy of the master keys. If no slot opens, or the slot does not contain all
     of the kit's master keys, the kit's copy is used instead and the keyring is read-only.
 

@@ -71,7 +71,7 @@ def fill_holes(source: Archive, target: Archive, holes: Iterable[range], throttl
         # Never splice in files from a different timeline.
         if any(_files_differ(source, target, neighbour) for neighbour in (hole.start - 1, hole.stop)):
             continue
-        target.prepare_keys()
+        target.reload_and_lock_keys()
         for file in _read_intact_files(source, hole, throttle):
             target.replace_file(file)
             names.append(target.format_name(file.header.number))
@@ -140,7 +140,7 @@ def copy_archive(
     if not numbers:
         return ArchiveCopy(0, source_end.position)
 
-    target.prepare_keys()
+    target.reload_and_lock_keys()
     # The previous copy may have crashed before it applied the object lock to its last file.
     if target_end is not None and target.has_file(target_end.number):
         target.lock_file(target_end.number)
@@ -218,9 +218,10 @@ def find_first_needed_group(archive: Archive, position: ChangePosition) -> int:
 def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
     """Delete the groups of change files before `first_group`, oldest first. Return the number of files deleted.
 
-    Groups that follow a snapshot pinned by a reader are kept. To avoid a race, this function writes the new start
-    marker and then rereads the pins, while a reader writes its pin and then reads the start marker. A reader
-    therefore either fails before it has done any work, or is not disturbed.
+    A reader that has pinned a snapshot may replay the groups after it, so they are kept. The start marker tells
+    readers which group is the first. To avoid a race, this function writes the new marker and then rereads the pins,
+    while a reader writes its pin and then reads the marker. A reader therefore either fails before it has done any
+    work, or is not disturbed.
 
     Raises:
         ObjectsNotDeleted: the storage refused to delete some objects. All other files were deleted.

@@ -115,6 +115,7 @@ def copy_snapshot(
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
     snapshot_id = manifest.snapshot_id
+    # This drops the user table if the target is not encrypted.
     manifest = target.adapt_manifest(manifest)
     manifest_damaged = False
     is_published = False
@@ -137,6 +138,8 @@ def copy_snapshot(
     # A copy that was killed leaves temporary files behind.
     target.objects.remove_stale_temp_files(time.time())
     with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=_log_missing_pin):
+        # The lease is a marker in the target that keeps garbage collection away from the uploads. Publishing the
+        # snapshot releases it.
         writer_lease = WriterLease(target, snapshot_id, clock_ms)
         try:
             # The uploads of an interrupted copy may be on the garbage list, and could be deleted during this copy.
@@ -232,7 +235,8 @@ def _copy_objects(
     max_parallel = max(source_link.max_parallel_uploads, target_link.max_parallel_uploads)
     # Write to a directory one object at a time, even if several are downloaded from a bucket in parallel.
     upload_slots = threading.Semaphore(target_link.max_parallel_uploads)
-    # The bucket store applies admission control only to range reads, since it does not know object sizes in advance.
+    # Limit the bytes being downloaded at one time. The bucket store cannot do that for whole objects, because it
+    # does not know their sizes in advance, but the manifest lists them.
     downloads = Channel(min_window_bytes=0)
 
     def copy_object(wanted: _StoredObject) -> None:
@@ -240,7 +244,7 @@ def _copy_objects(
         # Replacing also applies the object lock, which a repair needs because it does not publish afterwards.
         must_replace = is_repair or wanted.name in archived_names
         store = target.replace_content_addressed if must_replace else target.put_content_addressed
-        with _attribute_refusal(wanted.name):
+        with _blame_errors_on_object(wanted.name):
             with downloads.join_queue(wanted.size) as ticket, downloads.admit_transfer(ticket, wanted.size):
                 data = source.get_verified(wanted.name, wanted.digest, wanted.size)
             with upload_slots:
@@ -292,7 +296,7 @@ def _copy_objects(
 
 
 @contextlib.contextmanager
-def _attribute_refusal(name: str) -> Iterator[None]:
+def _blame_errors_on_object(name: str) -> Iterator[None]:
     """Convert a generic RepositoryUnusable into ObjectNotCopied for the object `name`.
 
     More specific errors pass through, because they affect the whole repository or have their own remedy.

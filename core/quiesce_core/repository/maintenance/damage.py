@@ -94,14 +94,18 @@ def report_damage(
     a cursor stored in the repository, so twenty checks of 5% read all data once. Objects that are already
     suspected of damage are always read. `progress(done, total)` counts bytes.
     """
-    # Only these objects may be unmarked afterwards. A later marker may concern a snapshot that this check never sees.
+    # Only objects that are marked as damaged now may be unmarked afterwards. A marker that another process adds in
+    # the meantime may concern a new snapshot, which this check does not cover.
     known_damaged = markers.read_damaged_objects(repository.objects)
     window = compute_window(repository)
     change_files = 0
     read_bytes = 0
 
     def read_sample(needed: Iterator[NeededObject], findings: RepositoryFindings) -> None:
-        """Verify the suspect objects and the next `read_fraction` of `needed`, saving a cursor for the next check."""
+        """Verify the suspect objects and the next `read_fraction` of `needed`, saving a cursor for the next check.
+
+        `findings.read_data` verifies one object and records any damage. `entry.archive` is set only for change files.
+        """
         nonlocal change_files, read_bytes
         # Skip the tables, because the metadata check has just read them.
         objects = {entry.name: entry for entry in needed if not entry.name.startswith(storage.TABLES)}
@@ -291,7 +295,7 @@ def repair_repository(
     lost_packs = []
     for name, damage in damages_by_name.items():
         if damage.archive:
-            continue
+            continue  # part of an archive, and so already handled above
         data = _fetch_intact_object(source, name) if source else None
         if data:
             repository.replace_content_addressed(name, data)

@@ -96,6 +96,7 @@ def collect_garbage(
     else:
         list_changed = new_list.objects != previous_list.objects
         if list_changed and not write_garbage_list(objects, new_list):
+            # A concurrent collector stored the next list first, so leave the deletions to it.
             return CollectionResult(superseded=True)
         deleter = Deleter(objects)
         removed = _sweep_objects(repository, due_names, now_ms, deleter)
@@ -150,8 +151,9 @@ def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
 def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, deleter: Deleter) -> list[str]:
     """Delete the objects in `due_names` that are still unreferenced, and return their names.
 
-    The deletion is announced with a sweep marker before the references are read again. A concurrent writer
-    therefore either sees the marker and does not publish, or its claim is seen here.
+    The deletion is announced with a sweep marker before the references are read again. A backup does the reverse
+    before it publishes: it references its objects in a claim marker, and then reads the sweep markers. So either
+    the backup sees this sweep and does not publish, or its objects count as referenced here.
     """
     if not due_names:
         return []
@@ -182,7 +184,11 @@ def _remove_stale_markers(repository: Repository, now_ms: int, deleter: Deleter)
 
 
 def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
-    """Yield the names of superseded garbage lists, expired or abandoned markers, and old tombstones."""
+    """Yield the names of superseded garbage lists, expired or abandoned markers, and old tombstones.
+
+    Markers are small objects that announce work in progress, and a crash leaves them behind: a backup or copy
+    (writer), the publishing of a snapshot (claim), and the deletion of garbage (sweep) or a snapshot (delete intent).
+    """
     for replaced_list in list_garbage_lists(objects)[:-1]:
         yield replaced_list.name
 

@@ -193,6 +193,9 @@ def update_kit(kit: RecoveryKit, keys: Sequence[str], now_ms: int) -> tuple[Reco
 def write_kit(path: Path, kit: RecoveryKit, now_ms: int) -> KitWriteReport:
     """Atomically write a kit that only its owner can read, then store a receipt in each of its repositories.
 
+    A receipt records which keys and address the kit covers, so that an outdated kit can be detected later. The kit
+    works without it, so a failure to store one is returned in the report instead of raised.
+
     If overwriting an existing kit would lose a repository, a master key or a certificate authority, the old kit is
     first saved next to the new one.
 
@@ -316,7 +319,7 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
         address: the repository's current address, which may differ from the one in the kit.
         now_ms: the creation time of the new slots, in Unix milliseconds.
         name: if nothing is stored at the address, create the kit's repository of this name there, without snapshots.
-        file: the path of the kit, to record in the new receipt.
+        file: the path of the kit. It goes into the receipt, the repository's record of which kit covers its keys.
 
     Raises:
         RepositoryUnusable: the keys were rotated after the kit was written, or the objects cannot be written.
@@ -329,6 +332,7 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
         if repository and repository.protection != protection:
             return []
     else:
+        # The id was lost with the format file, so recognize the repository by its contents.
         repository = identify_repository(objects, location, kit)
         if repository is None and name:
             repository = next((candidate for candidate in kit.repositories if candidate.name == name), None)

@@ -118,7 +118,8 @@ def check_repository(
 
     Args:
         repository: may be read-only.
-        depth: which checks to run.
+        depth: flags for the checks to run. LISTING finds missing objects, METADATA verifies tables and archive
+            headers, DATA verifies the content of objects, and RECORDS decodes every record.
         snapshots: the manifests to check. They do not have to be published yet.
         timelines: the timelines whose archives the METADATA and DATA checks cover.
         read_sample: runs the DATA check. It receives all needed objects, and calls `findings.read_data` for the
@@ -135,21 +136,21 @@ def check_repository(
         findings.missing_names.update(*map(listing.find_missing, snapshots))
     if depth & (Depth.METADATA | Depth.RECORDS):
         for manifest in snapshots:
-            point = _read_tables(repository, manifest, findings)
+            point = _verify_tables(repository, manifest, findings)
             if point and Depth.METADATA in depth:
                 _count_segments(point.table, findings)
             if point and Depth.RECORDS in depth:
-                _read_records(point, findings, on_page)
+                _verify_records(point, findings, on_page)
     if Depth.METADATA in depth:
-        _probe_archived_packs(repository, snapshots, findings)
+        _report_unthawed_packs(repository, snapshots, findings)
         for timeline in timelines:
-            _read_headers(timeline, findings)
+            _verify_archive_headers(timeline, findings)
     if Depth.DATA in depth:
         read_sample(_list_needed_objects(repository, snapshots, timelines), findings)
     return findings
 
 
-def _read_tables(repository: Repository, manifest: Manifest, findings: RepositoryFindings) -> RecoveryPoint | None:
+def _verify_tables(repository: Repository, manifest: Manifest, findings: RepositoryFindings) -> RecoveryPoint | None:
     """Verify the page table and the user table. Return the opened snapshot, or None if the page table is damaged."""
     point = None
     with findings.collect_damage(storage.format_table_name(manifest.table.digest)):
@@ -160,7 +161,7 @@ def _read_tables(repository: Repository, manifest: Manifest, findings: Repositor
     return point
 
 
-def _read_records(
+def _verify_records(
     point: RecoveryPoint, findings: RepositoryFindings, on_page: Callable[[VerifyProgress], None]
 ) -> None:
     rows = point.table.rows
@@ -174,7 +175,7 @@ def _read_records(
         pass  # a definition is checked when it is read
 
 
-def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest], findings: RepositoryFindings) -> None:
+def _report_unthawed_packs(repository: Repository, snapshots: Sequence[Manifest], findings: RepositoryFindings) -> None:
     """Record an error for each needed pack that is in an archive storage class and has not been thawed."""
     needed_names = list_objects_of_snapshots(snapshots)
     for name in repository.objects.list_archived_objects(storage.PACKS).intersection(needed_names):
@@ -190,7 +191,7 @@ def _count_segments(table: PageTable, findings: RepositoryFindings) -> None:
             segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
 
 
-def _read_headers(timeline: Timeline, findings: RepositoryFindings) -> None:
+def _verify_archive_headers(timeline: Timeline, findings: RepositoryFindings) -> None:
     """Verify all change file headers and group summaries. A run of missing files is reported once, under its first."""
     archive = timeline.archive
     outline = describe_archive(archive, (), trust_summaries=False)

@@ -205,7 +205,8 @@ class PackFetcher:
                 following = [(read, pool.submit(read)) for read in reads]
                 for read, future in current:
                     if not read.frames:
-                        # A pack with only deltas yields no frames, but its digest check must still succeed.
+                        # This pack contains only deltas, which are not yielded as frames, so the loop below never
+                        # waits for it. Wait here, so that a failed digest check is still raised.
                         pool.wait_for_result(future, self._repository.location)
 
                 in_order = sorted((index, read, future) for read, future in current for index in read.frames)

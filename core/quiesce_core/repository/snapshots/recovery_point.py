@@ -118,7 +118,11 @@ class RecoveryPoint:
         only_database: str = "",
         table: PageTable | None = None,
     ) -> None:
-        """Load the snapshot's page table, and replay the archived changes up to `until` if it is set."""
+        """Load the snapshot's page table, and replay the archived changes up to `until` if it is set.
+
+        Both steps read from the repository, and the replay can take a long time. It spills up to `max_change_bytes`
+        of changed records to `temporary_directory`. The class docstring describes the other arguments.
+        """
         self._is_pinned = is_pinned
         self._on_progress = on_progress
         self.repository = repository
@@ -130,6 +134,7 @@ class RecoveryPoint:
         self._fetcher = PackFetcher(repository, manifest, self.table)
         self._cache = _SegmentCache()
 
+        # Keep the factory, because the replay starts over if `only_database` was filled under another name.
         self._create_replay = partial(ChangeReplay, manifest, temporary_directory, max_change_bytes)
         self._replay = self._create_replay()
         # By name: the databases that changed after the snapshot, and their page table rows once they are merged.
@@ -263,6 +268,7 @@ class RecoveryPoint:
 
         definition.id = self.table.databases[rows[0].database].id
         if not definition.HasField("allocation"):
+            # The snapshot did not store the next record cluster and index ids, so derive them from the ids in use.
             definition.allocation.CopyFrom(get_id_allocation(definition))
         clusters = {cluster.id: cluster for cluster in definition.clusters}
         for row in rows:
@@ -354,6 +360,9 @@ class RecoveryPoint:
 
         `page` is (record cluster id, page number), and `number` is the segment's index in that page. The page with
         the database definition contains no records. Raises ValueError if the segment is malformed.
+
+        The row is not part of the snapshot's page table, so `database` and `stamp` are placeholders. The special
+        pack number _MERGED directs readers to the temporary file.
         """
         cluster, page_number = page
         records = 0

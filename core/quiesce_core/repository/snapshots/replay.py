@@ -148,6 +148,7 @@ class ChangeReplay:
         if schema.created:
             if exists:
                 raise self._build_error(change, f"creates database `{change.database}`, which already exists")
+            # The empty `snapshot_name` means that the snapshot contains no pages of this database.
             self.databases[change.database_id] = ReplayedDatabase(
                 self.file, change.database_id, change.database, snapshot_name=""
             )
@@ -162,6 +163,7 @@ class ChangeReplay:
         # Copy the definition, because a reference to a submessage would keep the whole change file in memory.
         database.definition = Database()
         database.definition.CopyFrom(schema.definition)
+        # The new definition includes each record cluster's next position, which supersedes those tracked so far.
         database.next_positions.clear()
         for cluster in schema.dropped_clusters:
             database.dropped_clusters.add(cluster)
@@ -193,8 +195,9 @@ class ChangeReplay:
     def finish(self, until: ChangePosition) -> Manifest:
         """Flush the changes so that they can be read, and return a manifest that describes the state at `until`.
 
-        The manifest is derived from the snapshot's manifest, and its content id is all zeros. Packs, policies and
-        repositories are omitted so that it fits in any message.
+        The manifest is derived from the snapshot's manifest. The changes are not merged into pages yet, so the
+        content id, checksum and database sizes are left zero or empty. The lists that can be long, such as packs and
+        policies, are omitted so that the manifest fits in a gRPC message.
         """
         self._spill()
         snapshot = self._snapshot

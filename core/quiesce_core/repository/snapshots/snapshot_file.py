@@ -88,6 +88,7 @@ def save_snapshot_file(
     databases = sorted(databases, key=lambda database: database.manifest.databases[0].name)
     output = OutputFile(path, overwrite=overwrite, secret=True)
     try:
+        # The file is a small repository with one snapshot: its objects, followed by a directory of them.
         store = FileStore(output.temporary_path, str(path), output.file)
         repository = _create_repository(store, passphrase)
         table, packs = _write_packs(repository, databases, progress)
@@ -99,7 +100,7 @@ def save_snapshot_file(
         check_repository(repository, Depth.RECORDS, [repository.read_manifest(manifest.snapshot_id)])
         output.publish()
     finally:
-        output.discard()
+        output.discard()  # cleans up the temporary file, and leaves a published file alone
     return manifest
 
 
@@ -121,7 +122,8 @@ def _write_packs(
     segment_count = sum(summary.segments for summary in summaries)
     rows: list[SegmentRow] = []
     packs: list[PackSummary] = []
-    # Maps a digest to (pack number, offset, length). Identical segments share a frame, so no two packs are identical.
+    # Maps a segment's digest to the (pack number, offset, length) of its frame, that is, its compressed bytes. Storing
+    # each frame only once also rules out two identical packs, which a page table does not allow.
     locations: dict[bytes, tuple[int, int, int]] = {}
     builder = PackBuilder()
     for number, database in enumerate(databases):

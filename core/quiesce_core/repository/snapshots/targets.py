@@ -107,6 +107,8 @@ def find_snapshot(
 def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:
     """Return the newest complete snapshot of `source_cluster`, or by default of the nearest cluster in `lineage`.
 
+    `lineage` is the calling cluster followed by its ancestors. A complete snapshot contains all databases.
+
     Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
     cluster, unless the user selected the replaced cluster by id.
     """
@@ -120,6 +122,7 @@ def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage |
         nearest_cluster_id = min({manifest.cluster_id for manifest in in_lineage}, key=lineage.cluster_ids.index)
         source_cluster = build_id_selector(nearest_cluster_id)
     elif not is_selected_by_id:
+        # Ignore snapshots that an old primary took after a standby had taken over from it.
         before_takeover = [manifest for manifest in manifests if not rule.is_after_takeover(manifest)]
         # If there are none, keep all snapshots, so that the final check raises an error that mentions the successor.
         manifests = before_takeover or manifests
@@ -189,9 +192,12 @@ def resolve_target(
     # Step 2: find the target in those timelines.
     newest = scope.timelines[0]
     if target.end:
+        # If the newest timeline is the caller's own, treat it as selected by id, so that the archives of other
+        # clusters cannot make its end ambiguous.
         selector = newest.id if scope.is_own else source_cluster
         point = _resolve_end(scope.rule, newest, target, selector)
     else:
+        # `time_ms` is 0 for a position or a statement, so the idle check and the wait affect only time targets.
         idle_point = _resolve_idle_time(newest, target.time_ms, live_log)
         if idle_point is not None:
             return idle_point
@@ -248,7 +254,7 @@ def _open_snapshot_timeline(
     # A snapshot from before the takeover belongs to both histories. Only a later one implies the replaced cluster.
     if rule.is_after_takeover(snapshot, lineage):
         return timeline
-    rule.check_markers(snapshot.cluster_id)
+    rule.refuse_invalid_promotion_markers(snapshot.cluster_id)
     return rule.cut_timeline(timeline, lineage)
 
 
@@ -275,9 +281,10 @@ def _check_ancestor_overlap(
     if ancestor.takeover is not None or point.position.index <= ancestor.index:
         return  # the point is in the part of the ancestor's log that its descendant inherited
 
-    rule.check_markers(ancestor.cluster_id)
+    rule.refuse_invalid_promotion_markers(ancestor.cluster_id)
     same_name_ids = {manifest.cluster_id for manifest in manifests if manifest.cluster_name == snapshot.cluster_name}
     descendant_ids = same_name_ids.intersection(lineage.cluster_ids[:generation])
+    # `end_index` is where the ancestor's log ended at the time of the restore, or 0 if that is unknown.
     was_written_after_restore = 0 < ancestor.end_index < point.position.index
     if target.time_ms and descendant_ids and was_written_after_restore:
         detail = (
@@ -294,7 +301,8 @@ def _resolve_in_history(scope: _SearchScope, target: RecoveryTarget, database: s
     """
     window = scope.rule.window
     kind = target.WhichOneof("kind")
-    # Statements are exempt, because a writer can copy the id of a statement in an ancestor.
+    # A statement is looked up in all timelines. Clients choose statement ids, so a newer match may merely be reusing
+    # the id of the statement that the user means.
     first_match_wins = scope.is_own and kind != "before_statement"
     matches: dict[Timeline, ResolvedTarget] = {}
     for timeline in scope.timelines:
@@ -359,6 +367,7 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
         closing(scan_changes(timeline.archive, last.start, last.end)) as changes,
     ):
         has_changes_after_snapshot = next(changes, None) is not None
+    # Without changes, the snapshot already is the final state, and its own position needs no replay.
     position = last.end if has_changes_after_snapshot else last.start
     point = _describe_range_point(timeline, last, position, last.end_ms)
     if last.span is None:

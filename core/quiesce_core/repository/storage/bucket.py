@@ -184,7 +184,10 @@ class BucketStore:
         e_tag: str | None = None
 
         def read_remainder(store: StoreClient) -> None:
-            """Request the bytes that are still missing, and append them to `chunks` as they arrive."""
+            """Request the bytes that are still missing, and append them to `chunks` as they arrive.
+
+            `chunks` and `e_tag` carry over between attempts. If `offset` is None, `length` is only a size limit.
+            """
             nonlocal e_tag
             position = start + sum(map(len, chunks))
             is_partial = offset is not None or position > 0
@@ -211,7 +214,7 @@ class BucketStore:
                     return
 
         def attempt_download() -> bytes:
-            # The size of a whole object is not known in advance.
+            # The size of a whole object is not known in advance. A size of 0 is admitted without queuing.
             size = 0 if offset is None else length - sum(map(len, chunks))
             downloads = self._link.downloads
             try:

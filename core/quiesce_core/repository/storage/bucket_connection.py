@@ -209,6 +209,7 @@ class BucketConnection:
             raise RepositoryUnusable(repository=self.location, detail=error.fields["detail"]) from None
         except (BaseError, FileNotFoundError, exceptions.ClientError, exceptions.BotoCoreError) as error:
             if isinstance(error, FileNotFoundError) and get_error_code(error) != "NoSuchBucket":
+                # Even "not found" proves that the server exists, so later outages are not taken for a wrong address.
                 self.link.was_reached = True
                 raise
             if _is_transient(error):
@@ -397,14 +398,15 @@ def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) ->
         client_options["root_certificate"] = settings.authorities
     options: dict[str, Any] = {
         "prefix": bucket.prefix or None,
-        "retry_config": {"max_retries": 0},
+        "retry_config": {"max_retries": 0},  # callers retry with their own time limits
         "skip_signature": False,
         **dict(settings.credential_options),
     }
     if bucket.provider is Provider.S3:
         return _create_s3_store(bucket, settings, client_options, options)
 
-    # Here obstore reads the proxy variables itself, as the token service and the bucket may need different routes.
+    # Unlike for S3, no proxy is passed. obstore also contacts the provider's token service, which may need a different
+    # route than the bucket, so it reads the proxy variables itself.
     options["client_options"] = client_options
     try:
         # Always pass the endpoint, so that no environment variable can redirect the address.
@@ -422,7 +424,10 @@ def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) ->
 def _create_s3_store(
     bucket: Bucket, settings: BucketSettings, client_options: ClientConfig, options: dict[str, Any]
 ) -> S3Store:
-    """Create the obstore client for S3, from `settings` and not from the environment, so that it matches botocore."""
+    """Create the obstore client for S3, from `settings` and not from the environment.
+
+    Some requests to the same bucket go through botocore, so both libraries must use the same server and credentials.
+    """
     proxy_options: ClientConfig = {
         # If no proxy is passed, obstore takes one from the environment. So pass a dummy that excludes all hosts.
         "proxy_url": settings.proxy or "http://unused.invalid",

@@ -266,6 +266,7 @@ def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings,
     if not _REGION.fullmatch(region):
         detail = f"{region!r} is not a valid region. Correct the address, AWS_REGION or the profile"
         raise InvalidConfiguration(detail=detail)
+    # obstore sends these variables and the credentials in HTTP headers, and panics if one contains a newline.
     for variable in _ENCRYPTION_VARIABLES:
         _check_header_value(os.environ.get(variable, ""), variable)
     authorities = _read_authorities(_find_setting(bucket, profile, "ca_bundle", "AWS_CA_BUNDLE"))

@@ -68,6 +68,7 @@ def parse_format_file(objects: ObjectStore, data: bytes) -> FormatFile:
     encryption = document.get("encryption", "")
     lock_days = document.get("lock_days", 0)
     is_supported = encryption in ("", ENCRYPTION) and type(lock_days) is int and 0 <= lock_days <= MAX_LOCK_DAYS
+    # Encryption and object lock require version 2, so that a release without these features rejects the repository.
     expected_version = 2 if encryption or lock_days else 1
     if document.get("format") != _FORMAT_NAME or not is_supported or version != expected_version:
         detail = (
@@ -76,7 +77,7 @@ def parse_format_file(objects: ObjectStore, data: bytes) -> FormatFile:
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
     if not isinstance(document.get("id"), str) or not _REPOSITORY_ID.fullmatch(document["id"]):
-        # `Protection.satisfies` treats an empty id as a wildcard, so the cluster could not pin this repository.
+        # A cluster remembers the id to detect a swapped repository. An empty id would match any repository.
         raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail="it has no valid id")
 
     compression = document.get("compression", DEFAULT_COMPRESSION)

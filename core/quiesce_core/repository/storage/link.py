@@ -241,7 +241,8 @@ class Channel:
         try:
             yield
             with self._changed:
-                # Virtual time gives the duration that the transfer would have had with the link to itself.
+                # Virtual time runs at 1/n of real time while n transfers share the link, and must be advanced before n
+                # changes. It gives the duration that this transfer would have had with the link to itself.
                 alone_s = self._advance_virtual_time() - started_virtual_s
                 if alone_s > 0:
                     self.bytes_per_s = size / alone_s

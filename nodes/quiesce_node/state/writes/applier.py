@@ -69,6 +69,7 @@ def apply_write_request(
             DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster,
             InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges.
     """
+    # A client can specify the id (0 accepts any), to detect that another database has taken over the name.
     if request.database_id not in (0, schema.id):
         raise reasons.database_replaced(database=schema.name)
     budget.pay_for_request(len(request.operations), len(encoded))
@@ -109,17 +110,20 @@ def _try_native_creates(
     if definition is None or definition.name != class_name:
         return False
     plan = schema.get_class_plan(class_name)
+    # Leave to the general path: indexes or constraints (`read_fields`), abstract classes, and unfinished imports.
     if plan.read_fields is not None or plan.default_cluster is None or schema.importing:
         return False
     cluster = plan.default_cluster
     position, count = write_set.get_counter(database_id, cluster)
     next_position = position + len(operations)
+    # The general path also reports writes to OrientDB's internal record clusters, and running out of positions.
     if cluster in schema.engine_clusters or next_position > MAX_POSITION:
         return False
 
     is_edge_class = bool(plan.vertex_fields)
     created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position, is_edge_class)
     if created is None:
+        # At least one operation is not a plain create of this class.
         return False
     records, encoded_response, end_keys = created
     draft.budget.pay_for_class(plan.prices)
@@ -130,6 +134,7 @@ def _try_native_creates(
     response.MergeFromString(encoded_response)
     created_count = next_position - position
     write_set.counters[database_id, cluster] = (next_position, count + created_count)
+    # Stamp each changed page (a range of positions) with the log index, so that the next backup reads it.
     first_page = position >> PAGE_SHIFT
     last_page = (next_position - 1) >> PAGE_SHIFT
     for page in range(first_page, last_page + 1):
@@ -167,7 +172,7 @@ class _WriteApplier:
                 self.final_ids[create.temporary_id] = RID(cluster, next_position + created_counts[cluster])
             created_counts[cluster] += 1
 
-    def _resolve_links(self, body: bytes, kind: int) -> bytes:
+    def _resolve_temporary_ids(self, body: bytes, kind: int) -> bytes:
         """Replace the temporary ids in a document with final record ids. Blobs are returned unchanged."""
         if not self.final_ids or kind != _DOCUMENT:
             return body
@@ -200,7 +205,7 @@ class _WriteApplier:
             raise InvalidRequest(detail="an operation is empty")
 
     def create_record(self, create: Create) -> None:
-        body = self._resolve_links(create.body, create.kind)
+        body = self._resolve_temporary_ids(create.body, create.kind)
         cluster, plan = self._select_record_cluster(create)
         position, count = self.write_set.get_counter(self.schema.id, cluster)
         if create.HasField("position") and create.position != position:
@@ -286,11 +291,13 @@ class _WriteApplier:
         The caller must update the record cluster's counters.
         """
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        # `plan` is the compiled class, if any. It has `read_fields` only if indexes or constraints need field values.
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
             values = self.budget.read_values(plan.read_fields, body)
             constraints = plan.constraints
             if plan.link_types:
+                # A new vertex only receives its edge fields at the end of the write, so they are checked then.
                 constraints = self.graph.defer_link_constraints(plan, ENTRY_RID.pack(cluster, position))
             self.draft.check_constraints(plan, constraints, values)
             if plan.indexes:
@@ -317,7 +324,8 @@ class _WriteApplier:
 
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
-        existing_keys = self._find_existing_keys(records) if positions[0] < next_position else ()
+        # Positions ascend, so a batch that starts beyond all used positions cannot contain stored records.
+        existing_keys = self._verify_existing_records(records) if positions[0] < next_position else ()
         new_records = list(zip(positions, bodies, strict=True))
         if existing_keys:
             new_records = [record for key, record in zip(records, new_records, strict=True) if key not in existing_keys]
@@ -328,6 +336,7 @@ class _WriteApplier:
         write_set.counters[schema.id, cluster] = (max(next_position, positions[-1] + 1), count + len(new_records))
         for page in dict.fromkeys(position >> PAGE_SHIFT for position, _ in new_records):
             self.draft.mark_page_changed(cluster, page << PAGE_SHIFT)
+        # The response has one item per operation, so the last record stands for the whole batch.
         self.response.written.add(
             cluster=cluster, position=positions[-1], version=bulk_load.versions[-1], kind=bulk_load.kind
         )
@@ -351,7 +360,7 @@ class _WriteApplier:
                 ),
             )
 
-    def _find_existing_keys(self, records: Mapping[bytes, bytes]) -> set[bytes]:
+    def _verify_existing_records(self, records: Mapping[bytes, bytes]) -> set[bytes]:
         """Return the keys of the records that are already stored.
 
         Raises:
@@ -400,7 +409,7 @@ class _WriteApplier:
         cluster = update.cluster
         position = update.position
         key, version, kind, old_body = self._read_expected_record(update)
-        body = self._resolve_links(update.body, kind)
+        body = self._resolve_temporary_ids(update.body, kind)
 
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
@@ -448,6 +457,7 @@ class _WriteApplier:
         next_position, count = self.write_set.get_counter(self.schema.id, cluster)
         self.write_set.counters[self.schema.id, cluster] = (next_position, count - 1)
         self.draft.mark_page_changed(cluster, position)
+        # If the record is restored later, it must get a higher version than it had.
         self.draft.track_highest_version(cluster, version)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
 
@@ -487,6 +497,7 @@ class _WriteApplier:
         if holder is not None:
             rid = format_rid(*ENTRY_RID.unpack(holder))
             raise DuplicateKey(key=plan.format_entry_key(key), index=plan.name, rid=rid, other="another record")
+        # Add an empty item, because the response must contain exactly one per operation.
         self.response.written.add()
 
     def _select_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:

@@ -58,6 +58,7 @@ class WriteDraft:
             UnknownRecord: the record does not exist.
             StaleVersion: `expected_version` is set and does not match.
         """
+        # Data that is still being imported is hidden from clients.
         if self.schema.importing:
             raise reasons.database_importing(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:

@@ -128,7 +128,7 @@ class GraphWriter:
                     field=_get_field_name(conflict), where=f"vertex {_format_id(rid)}"
                 ) from None
             _check_vertex_size(rid, len(body))
-        if plan.vertex_fields:
+        if plan.vertex_fields:  # only edge classes have these
             old_ends = read_edge_ends(old_body)
             body, ends = complete_edge(body, old_ends)
             _check_edge_size(body)
@@ -342,7 +342,8 @@ class GraphWriter:
         """Apply the queued link additions and removals to a chunk of vertices, and put them in the write set.
 
         `values` maps record keys to their current values, and has already been charged to the budget. A vertex that no
-        operation wrote directly also gets a new version and page stamp, and the change log stores only its link change.
+        operation wrote directly also gets a new version, and its page is marked as changed for the next backup. The
+        change log then stores only its link change instead of the whole record.
 
         This is the hot loop of a bulk edge load, so it avoids function calls.
         """
@@ -356,6 +357,7 @@ class GraphWriter:
             vertex = key[_DATABASE_BYTES:]
             version, kind = _unpack_header(value) if value else (0, None)
             if value is None or kind != RECORD_KIND_DOCUMENT:
+                # The vertex is missing. Adding a link fails, but removals are ignored, so broken edges can be deleted.
                 self._refuse_new_links(vertex, plan)
                 continue
 
@@ -373,6 +375,7 @@ class GraphWriter:
 
             new_value, change = edited
             change_bytes += len(change)
+            # Enforce the size limit only if links were added, so that an oversized vertex can still lose edges.
             if len(new_value) > RECORD_BYTES and self._links.find_added_field(vertex):
                 _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
             if plan.checks_edge_fields:

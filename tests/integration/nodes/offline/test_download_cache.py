@@ -59,6 +59,6 @@ def test_cache_is_evicted_on_a_full_disk(
         objects.get_range(PACK, 0, 3)
         assert list(tmp_path.glob("downloads/*/*"))
         monkeypatch.setattr(download_cache, "MIN_FREE_BYTES", 1 << 60)
-        cache.free_space()
+        cache.evict_for_space()
         assert objects.get_range(PACK, 3, 4) == b"tent"
     assert not list(tmp_path.glob("downloads/*/*"))

@@ -142,6 +142,7 @@ def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Pa
     text = "contains only the new authority" if finish else "contains the old authority and a new one"
     output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")
     if kit_path:
+        # The reminders below are for the primary site. This is the standby, and the kit already contains the new CA.
         return
     output.print_message(
         f"Now update the recovery kit, using --certs {shlex.quote(str(directory))}. "
@@ -176,6 +177,7 @@ def show_certificate(output: Output, path: Path) -> None:
     certificate = read_certificate_info(path / CERTIFICATE if path.is_dir() else path)
     expires_at = certificate.expires
     remark = ""
+    # A daemon's directory also contains the CA certificate. The daemon's certificate is only valid while the CA is.
     if (path / AUTHORITY).is_file():
         expiry = read_daemon_expiry(path)
         if expiry.authority_ends_first:

@@ -94,8 +94,10 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
             "Add --ca FILE, or --insecure if the cluster does not use TLS."
         )
 
+    # Tokens are only sent over TLS, so a context without a CA does not keep its token.
     token = previous.token if previous and ca else ""
     credentials = Credentials(ca=ca or "", token=token, insecure=insecure)
+    # Without --ca or --insecure, the cluster is local, so try the default credentials. The id is empty on failure.
     cluster_id = fetch_cluster_id(cluster, credentials if ca or insecure else find_credentials(cluster))
 
     verb = "changed" if name in contexts.contexts else "added"

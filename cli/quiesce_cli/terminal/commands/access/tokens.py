@@ -114,11 +114,12 @@ def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) ->
         )
 
     client = connect_cluster(cluster)
+    # Revoking requires the owner's name, so search all users whose tokens the caller may manage.
     matches = [
         (user.name, token.id)
-        for user in _fetch_users(client, "")
+        for user in _fetch_users(client, user_name="")
         for token in user.tokens
-        # The argument may also be the whole hash, which is longer than the id.
+        # An id is a prefix of the token's hash. Accept both an abbreviated id and the whole hash.
         if token.id.startswith(token_id) or token_id.startswith(token.id)
     ]
     if len(matches) != 1:

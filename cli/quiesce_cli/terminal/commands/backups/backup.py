@@ -211,6 +211,8 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
 
                 if not (detailed or output.animated):
                     continue
+                # The unit identifies the stage. A backup first indexes any pack files that failed attempts uploaded,
+                # then takes the snapshot. Steps without a unit report no progress.
                 if progress.unit == "packs":
                     bars.show_stage("Earlier uploads", progress.done, progress.total, progress.unit)
                 elif progress.unit:

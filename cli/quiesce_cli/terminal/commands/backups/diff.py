@@ -87,7 +87,8 @@ def run_diff(
             after_text = str(after)
             after_json = after.identify()
         else:
-            # Compare with the live database. --cluster is not resolved yet if --repository is an address.
+            # Compare with the live database. Option parsing skips the default for --cluster if --repository is an
+            # address, because reading a repository directly needs no cluster. Look the default up now.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
             client = stack.enter_context(
                 Client(cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))

@@ -88,8 +88,9 @@ def write_recovery_kit(
     Run this command after rotating keys or the certificate authority, and whenever `quiesce doctor` recommends it. To
     create a new kit, specify each repository with --repository.
 
-    If the command cannot find a repository's recovery key, it adds a new one to the repository. If
-    a repository cannot be read, its entry in the kit is left unchanged and the exit code is 9.
+    The kit needs the recovery key of each encrypted repository. If that key is not in the existing kit,
+    QUIESCE_KEY_FILE or a --key-file, the command generates a new one and adds it to the repository. If a repository
+    cannot be read, its entry in the kit is left unchanged and the exit code is 9.
     """
     if not file.exists() and not repositories:
         detail = "it does not exist. To create a new kit, specify each repository with --repository"
@@ -110,6 +111,7 @@ def write_recovery_kit(
     sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in sources for key in source.keys))
     added = [prepare_kit_entry(name, address, keys, now_ms) for name, address in addresses.items()]
+    # Require --remove before an unencrypted repository takes the place of an encrypted one and its keys.
     for repository in kit.repositories:
         is_now_plain = any(new.name == repository.name and not new.encrypted for new in added)
         if repository.encrypted and is_now_plain and repository.name not in removed_names:
@@ -124,6 +126,7 @@ def write_recovery_kit(
     kit, errors = update_kit(msgspec.structs.replace(kit, repositories=other_repositories), keys, now_ms)
     all_repositories = sorted((*kit.repositories, *added), key=lambda repository: repository.name != DEFAULT_REPOSITORY)
     kit = msgspec.structs.replace(kit, authority=authority, repositories=tuple(all_repositories), written_ms=now_ms)
+    # Besides the file, this writes a receipt to each repository: a record that shows `quiesce doctor` the kit exists.
     report = write_kit(file, kit, now_ms)
 
     json_form, properties = _describe_kit(kit)

@@ -280,6 +280,7 @@ def update_policy(
     --keep-daily 0. --assert replaces all existing assertions.
     """
     settings = _collect_settings(option_values)
+    # Each of these flags clears a setting, which `policies.update` expresses as None.
     for should_clear, setting, options in (
         (all_databases, "databases", "--all-databases and --database"),
         (no_copies, "copy_to", "--no-copies and --copy-to"),

@@ -52,7 +52,7 @@ from quiesce_cli.terminal.source.point import Source, print_point
 
 # How many changes of a partial recovery are shown before the confirmation prompt.
 _PREVIEWED_CHANGES = 10
-_NOT_SHOWN = "The records are not shown, because viewing them requires the `read` right."
+_READ_RIGHT_NOTICE = "The records are not shown, because viewing them requires the `read` right."
 
 
 @click.command(name="recover", cls=MutatingCommand)
@@ -113,8 +113,9 @@ def run_recovery(
     # Use a dedicated client, because the shared client would keep the upload alive until the console exits.
     with create_coordinator(source.coordinator) as coordinator:
         if file is not None:
+            passphrase = _read_verified_passphrase(file, source.passphrase_file)
             # The coordinator keeps the file while this stream is open: until the client is closed.
-            responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))
+            responses = coordinator.recoveries.upload(file, passphrase=passphrase)
             options["upload_id"] = _follow_upload(output, stream_protos(responses), file.stat().st_size)
         run = coordinator.recoveries.run
 
@@ -156,9 +157,9 @@ def confirm_and_run(
         dry_run_events = wait_for_coordinator(output, lambda: start_dry_run(change_limit))
         plan = _follow_events(output, dry_run_events, preview.show_changes)
     except NotApplied as error:
-        # These errors refer the user to the list of records, so explain why no list was printed.
+        # These errors refer to a list of records, which the coordinator only sends to users with the `read` right.
         if is_error(error, reasons.records_conflict, reasons.undo_conflict) and not preview.count:
-            output.print_message(_NOT_SHOWN)
+            output.print_message(_READ_RIGHT_NOTICE)
         raise
 
     report = plan.recovery.report
@@ -167,7 +168,7 @@ def confirm_and_run(
     if plan.recovery.request.HasField("at"):
         print_point(output, plan.recovery.request.point)
     if report.records and is_record_level and not preview.count:
-        output.print_message(_NOT_SHOWN)
+        output.print_message(_READ_RIGHT_NOTICE)
     if dry_run:
         output.print_result(plan, f"{describe_plan(plan)}\nDry run: nothing was changed.")
         return
@@ -187,7 +188,7 @@ def confirm_and_run(
     follow_recovery(output, events)
 
 
-def _check_file(path: Path, passphrase_file: Path | None) -> str:
+def _read_verified_passphrase(path: Path, passphrase_file: Path | None) -> str:
     """Detect a truncated file or a wrong passphrase before the upload, and return the passphrase."""
     # Imported here, because `quiesce jobs` does not need it.
     from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
@@ -259,6 +260,7 @@ def _follow_events(
                     stages.show_stage(event.step.capitalize(), progress.done, progress.total, progress.unit)
             stages.complete()
     except (KeyboardInterrupt, Unavailable):
+        # A recovery job outlives this command. A dry run does not, and has no id.
         if job.id and job.state == JOB_STATE_RUNNING:
             output.print_message(
                 f"The recovery continues. Follow it with `quiesce jobs show --watch {job.id}`, or cancel it with "

@@ -122,8 +122,8 @@ def init_repository(
     To encrypt the repository, specify both --key-file and --recovery-key-file. Each file may contain any passphrase.
     If a file does not exist, it is created with a new random key.
 
-    This command is optional for unencrypted repositories, because the first backup creates them. Unencrypted
-    repositories are rejected if QUIESCE_KEY_FILE is set.
+    This command is optional for unencrypted repositories, because the first backup creates them. To use an
+    unencrypted repository while QUIESCE_KEY_FILE is set, list its address in QUIESCE_PLAIN_REPOSITORIES.
     """
     if (key_file is None) is not (recovery_key_file is None):
         raise click.UsageError("An encrypted repository needs both --key-file and --recovery-key-file.")
@@ -206,7 +206,8 @@ def copy_repository_snapshots(
     copied: list[str] = []
     change_files = 0
     throttle = Throttle(rate_limit)
-    # Copy the promotion markers first, so that an interrupted copy never offers the history of a replaced cluster.
+    # A promotion marker records that another cluster replaced a primary. Copy the markers before the snapshots, or an
+    # interrupted copy would present the replaced cluster's history as current.
     for cluster_id in sorted(list_marked_clusters(source) & {manifest.cluster_id for manifest in manifests}):
         with _collect_damage(damages):
             PromotionMarkers(source, cluster_id).copy_to(destination)
@@ -215,7 +216,8 @@ def copy_repository_snapshots(
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied.append(manifest.snapshot_id)
 
-    # Unless one snapshot was requested, also copy the change files. Fill any gaps in the copy, then append new files.
+    # Unless one snapshot was requested, also copy the change files of each timeline (one cluster's history). Fill any
+    # gaps in the copy, then append new files.
     timeline_ids = [] if snapshot_id else list_archived_timelines(source)
     for timeline_id in timeline_ids:
         if not source_cluster or any(manifest.timeline_id == timeline_id for manifest in manifests):
@@ -281,8 +283,8 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     $ quiesce repository accept default
 
     The cluster stops using a repository whose id, encryption or lock period changes unexpectedly. Run this command to
-    confirm that the change was intended. The command also allows policies to copy snapshots to a repository with a
-    shorter lock period. Requires the `admin` role.
+    confirm that the change was intended. You must also accept a repository before a policy can copy snapshots to it,
+    if its lock period is shorter than the source's. This command requires the `admin` role.
     """
     snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
     status = snapshots.list_repositories(repository)[0].proto
@@ -337,7 +339,7 @@ def add_repository_key(output: Output, repository: str, key_file: Path, label: s
     $ quiesce repository keys add s3://backups/shop auditor.key --label auditor
     """
     repository_id, objects = _open_for_key_change(repository)
-    key = _resolve_key(objects, repository_id, key_file, label)
+    key = _choose_or_create_key(objects, repository_id, key_file, label)
     slot = repository_keys.add_key(objects.inner, repository_id, objects.keyring.master_keys, key, label, clock_ms())
     output.print_result({"id": parse_key_id(slot), "label": label}, f"Key {parse_key_id(slot)} ({label}) added.")
 
@@ -388,7 +390,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     created with a new recovery key, and the old recovery key is removed.
     """
     repository_id, objects = _open_for_key_change(repository)
-    recovery_key = _resolve_key(objects, repository_id, recovery_key_file, RECOVERY_LABEL)
+    recovery_key = _choose_or_create_key(objects, repository_id, recovery_key_file, RECOVERY_LABEL)
     if recovery_key == objects.keyring.user_key:
         raise InvalidRequest(
             detail=f"{recovery_key_file} contains the key that this command uses, but the recovery key must be a "
@@ -408,6 +410,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     repository_keys.rotate_keys(objects, repository_id, keys, clock_ms())
 
     cluster_key_file = os.environ[KEY_FILE_VARIABLE]
+    # Suggest updating the kit if the user passed one, and otherwise creating a kit under the default file name.
     if read_key_file(recovery_key_file).kit is not None:
         write_command = format_write_command(str(recovery_key_file))
     else:
@@ -442,6 +445,7 @@ def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
         # Try the recovery keys first (a kit lists them last), because restore drills already test the cluster's key.
         contents = KeyFile(contents.keys[::-1], contents.kit)
     repository_id, objects = _open_encrypted_repository(repository, contents)
+    # A kit can open a repository read-only even if its key objects are missing. That must not count as a passed test.
     objects.refuse_if_read_only()
     lines = [f"The key in {key_file} opens {repository}."]
     if contents.kit and not has_current_master_keys(contents.kit, repository_id, objects.keyring):
@@ -499,7 +503,7 @@ def _select_new_key(key_file: KeyFile, label: str) -> str:
     raise InvalidRequest(detail=f"the recovery kit contains no {label} key")
 
 
-def _resolve_key(objects: EncryptedStore, repository_id: str, path: Path, label: str) -> str:
+def _choose_or_create_key(objects: EncryptedStore, repository_id: str, path: Path, label: str) -> str:
     """Choose the key from the key file or recovery kit at `path` that `keys add` or `keys rotate` should store.
 
     A key that already opens the repository is preferred. Otherwise the file's first key is returned as a new key.

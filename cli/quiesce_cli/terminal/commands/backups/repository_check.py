@@ -112,7 +112,7 @@ def run_repository_check(
     if snapshot_id is not None and read_fraction:
         raise click.UsageError("--read-data cannot be used with --snapshot, because it applies to a whole repository.")
     if snapshot_id is None and source.repository:
-        # As in `repair` and `copy`, a single word can only mean a directory here.
+        # Only a snapshot check can go through the coordinator, so a bare word is a directory, not a repository name.
         source = replace(source, repository=require_repository_address(source.repository))
     if not source.is_direct:
         refuse_unused_key_file()
@@ -159,6 +159,7 @@ def _check_whole_repository(output: Output, repository: str, read_fraction: floa
     """Check a repository, reading `read_fraction` (0 to 1) of its data. Print its statistics, and raise on damage."""
     opened_repository = open_repository(repository)
     with output.show_progress("Check", unit="bytes") as bar:
+        # This also writes to the repository: it marks damaged objects, and saves where the next check continues.
         report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
 
     protection = opened_repository.protection

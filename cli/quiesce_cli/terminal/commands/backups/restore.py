@@ -241,6 +241,7 @@ def restore_snapshot(
     To resume an interrupted restore, run the same command again.
     """
     if standby and not targets:
+        # A standby keeps following the archive, so by default it starts at the latest archived change.
         targets = [_END]
     source = source.select(snapshot, *targets)
 
@@ -250,12 +251,14 @@ def restore_snapshot(
         )
     if data and members:
         raise click.UsageError("--data and --member cannot be used together.")
+    # With --repository, SNAPSHOT is always an id and never a file name.
     file = None if source.repository else source.file
     if file and (bucket_time is not None or source.source_cluster):
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
     if data and not (source.repository or file):
         raise click.UsageError("--data requires either --repository ADDRESS or a snapshot file to restore from.")
     if data is None or file:
+        # The coordinator uses its own keys, and a snapshot file uses a passphrase.
         refuse_unused_key_file("--data and --repository")
     if data is None and bucket_time is not None:
         raise click.UsageError(
@@ -481,7 +484,8 @@ def _restore_into_directories(
     layout = build_layout(
         data, host=local.host, first_port=local.first_port, nodes=node_count, repository="", name=manifest.cluster_name
     )
-    # For staging it is enough to exclude the users: `quiesce up` creates a new certificate authority anyway.
+    # A staging copy must share neither users nor a certificate authority with the original. Only the users need
+    # to be excluded here, because `quiesce up` creates a new authority anyway.
     exclusions = RestoreExclusions(users=options.staging, staging=options.staging)
     exclusions.MergeFrom(options.exclusions)
     plan = RestorePlan(with_users=manifest.user_table is not None and not exclusions.users, staging=options.staging)
@@ -601,6 +605,7 @@ def _restore_into_waiting_nodes(
     with connect_nodes() as client:
         statuses = _fetch_statuses(client, addresses)
         earlier_request = _find_earlier_restore(output, statuses)
+        # A node reports `restored_by` if it finished a restore, and `prepared_cluster_ids` if it only began one.
         was_attempted = any(status.HasField("restored_by") or status.prepared_cluster_ids for status in statuses)
         if earlier_request is None and was_attempted:
             # The only evidence of an unfinished restore may be on a node that is still starting.
@@ -617,7 +622,7 @@ def _restore_into_waiting_nodes(
     if earlier_request is None:
         with connect_nodes() as client:
             _wait_for_members(client, addresses, wait)
-        # Guard against silently losing changes that were archived after the snapshot.
+        # If changes were archived after the snapshot, reject `latest`, or warn if the user chose the snapshot by id.
         get_end = partial(
             _get_snapshot, output, source, manifest.snapshot_id, source_cluster=source.source_cluster, at=_END
         )
@@ -650,6 +655,7 @@ def _restore_into_waiting_nodes(
             ).proto
 
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
+    # If this command is repeated, the standby that it created earlier may have been promoted in the meantime.
     is_promoted = any(status.replication.role == CLUSTER_ROLE_PRIMARY for status in statuses)
     summary = RestoreSummary(manifest, restored, point, options, plan, is_promoted=options.standby and is_promoted)
     lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]

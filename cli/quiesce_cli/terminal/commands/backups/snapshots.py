@@ -100,6 +100,7 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
                 f"--bucket-time needs --repository with an address, because {KEYS_STAY_IN_COORDINATOR}."
             )
         source = replace(source, repository=build_past_address(source.repository, bucket_time))
+    # Only the coordinator enforces user rights. With direct access to the repository, every snapshot is readable.
     if readable and not source.is_direct:
         _list_readable_snapshots(output, source)
         return
@@ -126,7 +127,7 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
 
 def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) -> list[Column[SnapshotSummary]]:
     """Return the columns of the snapshot table. Columns marked `wide` appear only with `--output wide`."""
-    # The cluster matters only if several clusters use the repository.
+    # If several clusters use the repository, the default table shows the cluster in place of the record count.
     has_several_clusters = len({summary.cluster_id for summary in summaries if not summary.damage}) > 1
     return [
         Column("id"),
@@ -188,6 +189,7 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
         lines["Users"] = format_user_counts(manifest.user_table)
     lines["Left out"] = "; ".join(describe_omissions(manifest))
     try:
+        # `impact` is free-form JSON that describes how the backup affected the cluster's clients.
         impact = manifest.impact or {}
         if "drained" in impact:
             lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
@@ -402,7 +404,7 @@ def accept_loss(output: Output, repository: str, coordinator: str) -> None:
 
     The command does not delete anything. Use it in one of these situations:
 
-    1. The recovery window has a permanent gap, because the clock jumped, a change file was lost, or a snapshot was
+    1. A period of time can no longer be restored, because the clock jumped, a change file was lost, or a snapshot was
     deleted on purpose.
 
     2. Backups are refused because the cluster was reinstalled or its disks were rolled back. The repository then holds
@@ -451,7 +453,8 @@ def hand_over_snapshots(output: Output, source_cluster: str, repository: str, co
     then delete them. This applies to all of the policy's repositories. Manual snapshots, and snapshots that the other
     cluster creates later, are not affected.
 
-    Adopting a snapshot with data that was never in this cluster requires the `purge` right.
+    If any of these snapshots contains data that this cluster never had, you need the `purge` right, because deleting
+    the snapshot could destroy the only copy.
     """
     snapshots = connect_coordinator(coordinator).snapshots
 

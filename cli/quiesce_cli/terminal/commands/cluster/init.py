@@ -218,7 +218,7 @@ def init_cluster(
     certificate authority, the recovery kit, and a context with full access to the cluster.
 
     To rebuild a cluster after losing all of its hosts, use --from-kit, and specify only the settings that differ from
-    the kit. If a repository was lost too, specify the address at which to recreate it.
+    the kit. If a repository was lost too, use --repository or --repositories to specify where to recreate it.
     """
     kit = None if kit_path is None else read_kit(kit_path)
     # Set only if this cluster continues the kit's cluster and inherits its settings. Staging only reads its backups.
@@ -266,6 +266,7 @@ def init_cluster(
     context = parse_cluster_name("--directory", directory.name) if standby and hosts else name
     _refuse_finished_directory(directory)
     replaces_original = own_kit is not None and name == own_kit.cluster_name and not standby
+    # Only a rebuilt cluster may take over the original's saved context. For Kubernetes (no hosts), none is saved.
     if hosts and not replaces_original:
         _check_context_replaceable(context, directory)
     _check_addresses(addresses, directory, own_kit)
@@ -273,12 +274,14 @@ def init_cluster(
     # Validation is complete. Set up the repositories and the certificate authority, then write the files.
     os.umask(0o077)
     try:
-        new_keys = _begin_directory(directory, hosts)
+        # This also saves the keys in the "unfinished" marker file, so that a retry can open the same repositories.
+        new_keys = _prepare_directory_and_keys(directory, hosts)
         prepared = PreparedRepositories()
         if own_kit is not None:
             _recover_repositories(prepared, own_kit, addresses, directory)
         else:
             if kit is not None:
+                # Staging restores from the kit's repository, but backs up to new ones.
                 _add_source_repository(prepared, kit, addresses.pop(_SOURCE_REPOSITORY, ""))
             _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
 
@@ -363,7 +366,7 @@ def _refuse_finished_directory(directory: Path) -> None:
     try:
         names = {path.name for path in directory.iterdir()}
     except OSError:
-        # `_begin_directory` creates the directory, or reports the error.
+        # `_prepare_directory_and_keys` creates the directory, or reports the error.
         return
     if {DEFAULT_KIT_FILE, CERTIFICATES_DIRECTORY} <= names and _UNFINISHED_MARKER not in names:
         raise FileUnusable(
@@ -404,7 +407,7 @@ def _check_addresses(addresses: Mapping[str, str], directory: Path, own_kit: Rec
                 )
 
 
-def _begin_directory(directory: Path, hosts: Sequence[Host]) -> list[str]:
+def _prepare_directory_and_keys(directory: Path, hosts: Sequence[Host]) -> list[str]:
     """Create the output directory, or clean up after an unfinished attempt. Return the cluster and recovery keys.
 
     The keys are generated once and stored in the marker file, so that a retry can open the repositories that an
@@ -501,13 +504,14 @@ def _recover_repositories(
         try:
             # Putting the address into the kit ensures that a different repository at this address is rejected.
             single_kit = msgspec.structs.replace(kit, repositories=(entry,))
-            # Recreate a repository only on request, because an empty location may be a typo or a missing mount.
-            # Never create an unencrypted one, because a tampered kit could disable encryption that way.
+            # Passing `name` recreates the repository if the location is empty. Do that only on request, because an
+            # empty location may be a typo or a missing mount. Never create an unencrypted repository, because a
+            # tampered kit could disable encryption that way.
             may_create = name in addresses and entry.encrypted
             restore_key_objects(single_kit, address, clock_ms(), name=name if may_create else "")
             keys = [ensure_cluster_key(single_kit, address, clock_ms()), entry.recovery_key] if entry.encrypted else []
             entry = prepare_kit_entry(name, address, keys, clock_ms())
-            _find_latest_snapshot(prepared, name, address, KeyFile.from_kit(single_kit), kit.cluster_name)
+            _record_latest_snapshot(prepared, name, address, KeyFile.from_kit(single_kit), kit.cluster_name)
         except QuiesceError as error:
             if name in addresses:
                 raise
@@ -573,13 +577,13 @@ def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, add
     entry = kit.find_repository(open_repository(address, key=KeyFile.from_kit(kit)).id)
     keys = (entry.cluster_key,) if entry and entry.cluster_key else ()
     key_file = KeyFile(keys, problem="" if keys else "the kit has no cluster key")
-    _find_latest_snapshot(prepared, _SOURCE_REPOSITORY, address, key_file, kit.cluster_name)
+    _record_latest_snapshot(prepared, _SOURCE_REPOSITORY, address, key_file, kit.cluster_name)
     _check_restorable(prepared)
     prepared.addresses[_SOURCE_REPOSITORY] = address
     prepared.keys += key_file.keys
 
 
-def _find_latest_snapshot(
+def _record_latest_snapshot(
     prepared: PreparedRepositories, name: str, address: str, key_file: KeyFile, cluster_name: str
 ) -> None:
     """Find the cluster's newest snapshot in a repository, and record it in `prepared` with a line for the report.

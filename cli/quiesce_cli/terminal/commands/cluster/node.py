@@ -32,6 +32,7 @@ def start_node(**values: Any) -> None:
         from quiesce_node.daemon import run_daemon
         from quiesce_node.membership.replacement import adopt_successor_id
 
+    # After `quiesce nodes replace`, the data directory belongs to a new node id, but the configuration has the old one.
     config = adopt_successor_id(config)
     configure_logs(log_format=config.log_format, level=config.log_level, node=config.node_id)
     warn_of_unknown_variables()

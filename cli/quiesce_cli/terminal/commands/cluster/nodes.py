@@ -86,12 +86,17 @@ def list_nodes(output: Output, cluster: str) -> None:
 
 
 def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> Iterator[str]:
-    """Yield the messages printed below the node table: a blocked cluster level, active leases, and node problems."""
+    """Yield the messages printed below the node table.
+
+    They explain why the cluster's feature level cannot be raised, which nodes hold a drain lease (for example for
+    a backup), and which nodes have problems. `statuses` pairs each member with its status or the request's error.
+    """
     level, supported = get_cluster_levels(statuses)
     if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
         yield reason
 
     reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
+    # Several nodes report the same drain lease, so deduplicate by its epoch.
     leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
     for lease in leases.values():
         state = "is serving, and holds a checkpoint for" if lease.keep_serving else "is drained for"
@@ -209,8 +214,8 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes release-space 2
 
-    The node releases the read views and checkpoints that are holding disk space. Scans, queries, exports and backups
-    that were using them move to another node, or fail.
+    A node keeps old versions of its data on disk while scans, queries, exports or backups are reading them. This
+    command discards those versions, so the affected operations either continue on another node or fail.
     """
     response = connect_cluster(cluster).admin.release_space(node_id).proto
     views = response.views
@@ -314,6 +319,7 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
 
     Raises the cluster's refusal if waiting cannot help, or after `deadline_s`, a `time.monotonic()` value.
     """
+    # The last log index that the learner has replicated, or -1 before the first response.
     match_index = -1
     last_progress_s = time.monotonic()
     with output.show_progress(f"Node {node_id} catching up", unit="entries") as progress:
@@ -379,6 +385,7 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
             )
             raise
     elif not _is_node_running(client, successor.node_id):
+        # The successor is already a voter, so an earlier run finished. Do not report success while it is down.
         raise reasons.membership_change_refused(
             detail=f"node {node_id} was already replaced by node {successor.node_id}, which is unreachable. If that "
             f"node is lost too, run `quiesce nodes replace {successor.node_id}`"

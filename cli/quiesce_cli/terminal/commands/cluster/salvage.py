@@ -57,7 +57,7 @@ def salvage_data(
     the nodes run in containers, follow docs/guide/kubernetes.md instead.
     """
     from quiesce_node.data_directory import DataDirectory, require_identity
-    from quiesce_node.offline.salvage import probe_peers, read_survivor
+    from quiesce_node.offline.salvage import read_survivor, require_leaderless_peers
     from quiesce_node.offline.salvage import salvage_node as make_new_cluster
 
     if (data is None) != dry_run:
@@ -71,6 +71,7 @@ def salvage_data(
     try:
         survivor = read_survivor(source.path)
         if data is None:
+            # This is a dry run.
             output.print_result(_survivor_to_json(survivor), _format_survivor(survivor, source.path))
             return
         if not (address or survivor.address):
@@ -78,7 +79,8 @@ def salvage_data(
 
         # Other users of this machine must not read the records.
         os.umask(0o077)
-        statuses = probe_peers(identity.cluster_id, survivor.peer_addresses)
+        # Raises ClusterAlive if any peer still has a leader, because salvaging would then fork a working cluster.
+        statuses = require_leaderless_peers(identity.cluster_id, survivor.peer_addresses)
         output.print_message(_format_survivor(survivor, source.path))
         for node, status in statuses.items():
             output.print_message(_format_peer_status(identity.cluster_id, node, survivor.peer_addresses[node], status))

@@ -147,8 +147,9 @@ def promote_standby(
 
     $ quiesce standby promote --force
 
-    Before you use --force, stop the old primary if you can. If it is unreachable but still running, it will keep
-    accepting writes. If the command fails, run it again.
+    Use --after for a planned switchover, or --force if the primary has failed. Before you use --force, stop the old
+    primary if you can. If it is unreachable but still running, it will keep accepting writes. If the command fails,
+    run it again.
     """
     if force == bool(after):
         raise click.UsageError("Specify either --after TOKEN for a planned switchover, or --force for a failover.")

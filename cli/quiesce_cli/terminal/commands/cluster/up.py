@@ -133,7 +133,8 @@ def start_local_cluster(
         layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
 
     if not data.exists():
-        # If a port is in use, the command must not create the directory.
+        # Locking creates the directory, so check the ports first to leave nothing behind on failure. For an existing
+        # directory, lock first, so that a running cluster is reported as such and not as a port conflict.
         check_addresses_free(layout, metrics_port)
     with lock_cluster_directory(data):
         check_addresses_free(layout, metrics_port)
@@ -400,7 +401,8 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
                 leaders = [node for node, status in serving.items() if status.role == NodeRole.NODE_ROLE_LEADER]
                 # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
                 removed_ids = (await client.admin.members()).removed_node_ids
-                # The cluster must keep running, so that a damaged node can be repaired or replaced.
+                # Do not wait for damaged nodes. A startup timeout would stop the cluster, which has to be running
+                # to repair or replace them.
                 lost_ids = {
                     member.node_id
                     for member, status in statuses

@@ -98,7 +98,7 @@ def run_web_server(
     def announce_ready() -> None:
         output.print_result({"address": address, "studio": studio is not None}, "\n".join(lines))
 
-    # This limits the log lines about rejected gRPC calls, which any caller can trigger.
+    # Our logging setup is rate-limited. Without it, anyone could flood the log by sending gRPC calls that we reject.
     configure_logs(log_format="console", level="warning")
     asyncio.run(
         serve_web(

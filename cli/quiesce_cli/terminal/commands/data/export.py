@@ -177,6 +177,7 @@ def _export_json(
                 client, source.database, target, options=options, gzip=gzip, overwrite=overwrite, progress=printer
             )
 
+        # `open_point` opens the selected backup, or returns None if the live database is being exported.
         if opened := source.open_point(output, stack):
             report = run_coroutine(export(PointExportClient(opened.database, opened.snapshot.log_position.index)))
         else:
@@ -192,6 +193,7 @@ def _export_parquet(
     require_pyarrow()
     destination = ExportDestination(parse_repository_address(address), overwrite=overwrite)
     with ExitStack() as stack:
+        # The selected backup, or None if the live database is being exported.
         opened = source.open_point(output, stack)
         progress = StagedProgress(output, stack)
 

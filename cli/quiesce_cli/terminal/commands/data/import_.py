@@ -441,6 +441,7 @@ async def import_via_coordinator(
                 details = msgspec.json.decode(response.message.facts, type=dict[str, Any])
                 if "skipped" in details and skipped_file is not None:
                     skipped_file.write_record(details["skipped"])
+                # Text output lists skipped records in the final report instead.
                 if "skipped" not in details or output.json:
                     output.print_message(response.message.text, **details)
             case "report":
