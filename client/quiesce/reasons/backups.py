@@ -122,9 +122,9 @@ def checksum_mismatch(*, node_id: object, detail: object, path: object) -> None:
     QuiesceError,
     Status.DATA_LOSS,
     exit_code=ExitCode.ATTENTION,
-    message="Snapshot {snapshot_id} was created successfully, but the backup found that the data on node {nodes} is "
-    "damaged or differs from the other replicas.",
-    remedy="Run `quiesce status` to check whether the node is repairing itself. If the repair fails, replace the "
+    message="Snapshot {snapshot_id} is valid, but the backup found that the data on some nodes is damaged or differs "
+    "from the other replicas. Affected nodes: {nodes}.",
+    remedy="Run `quiesce status` to check whether they are repairing themselves. If a repair fails, replace the "
     "node: see `quiesce nodes replace --help`.",
 )
 def nodes_diverged(*, snapshot_id: object, nodes: object) -> None: ...

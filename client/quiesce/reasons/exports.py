@@ -127,7 +127,7 @@ def unfinished_import(*, database: object) -> None: ...
     NotApplied,
     Status.FAILED_PRECONDITION,
     message="Cannot import into database `{database}`, because it already contains records.",
-    remedy="Use `-merge=true` to add to the existing records, or import into a new database.",
+    remedy="Import into a new database, or add to the existing records with `--merge` (console: `-merge=true`).",
 )
 def database_not_empty(*, database: object) -> None: ...
 

@@ -34,7 +34,7 @@ def policy_exists(*, policy: object) -> None: ...
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="Continuous backup is already enabled in policy `{policy}`, and only one policy per cluster can use it.",
-    remedy="To archive changes to a second repository, add `--copy-to` to that policy. To use a different policy, "
+    remedy="To back up to a second repository too, add `--copy-to` to that policy. To use a different policy, "
     "first run `quiesce policies update {policy} --no-continuous`.",
 )
 def continuous_policy_exists(*, policy: object) -> None: ...

@@ -143,7 +143,7 @@ def recovery_contended(*, detail: object) -> None: ...
 @define_error(
     IndexNotInSnapshot,
     Status.FAILED_PRECONDITION,
-    message="Index `{index}` cannot be queried in a snapshot, because snapshots store only index definitions.",
+    message="Index `{index}` cannot be queried in a snapshot, because snapshots do not store index entries.",
     remedy="Query the class with a WHERE clause instead.",
 )
 def index_not_in_snapshot(*, index: object) -> None: ...

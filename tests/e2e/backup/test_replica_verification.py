@@ -132,7 +132,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     assert json.loads(preview.output)["node_id"] == chosen
     answer, second = backup(cluster)
     assert answer.failure is reasons.nodes_diverged, answer.error
-    assert f"the data on node {chosen} is damaged or differs" in answer.error
+    assert f"Affected nodes: {chosen}." in answer.error
     assert second["backup"]["diverged_nodes"] == [chosen]
     assert second["backup"]["node_id"] not in (0, chosen)
     assert any("quiesce nodes check" in event["text"] for event in second["events"])

@@ -89,7 +89,7 @@ def use_history(page: Page, shop: Shop, directory: Path) -> None:
         with page.expect_response("**/status/history/*"):
             page.get_by_label(label).fill(text)
             page.keyboard.press("Enter")
-        expect(page.locator(".headline")).to_contain_text("The newest" if count else "no such statement")
+        expect(page.locator(".headline")).to_contain_text("The newest" if count else "no matching statements")
         expect(rows).to_have_count(count)
 
 

@@ -94,7 +94,7 @@ class _BackupCommand(MutatingCommand):
 @click.option(
     "--detach",
     is_flag=True,
-    help="Start the backup and return immediately. Follow it with `quiesce jobs show --watch`.",
+    help="Start the backup and return immediately. Watch its progress with `quiesce jobs show --watch`.",
 )
 @coordinator_option
 @pass_output
