@@ -72,6 +72,9 @@ def check_buckets(addresses: Mapping[str, str]) -> None:
 def write_release_files(directory: Path, plan: ClusterPlan, source_repository: str, source_cluster: str) -> None:
     """Issue the daemons' certificate, and write `secrets.yaml` and `values.yaml` for a Helm release.
 
+    The Secrets hold the certificate, which all daemons share, and any repository keys and alarm URLs. The values are
+    the operator's own, overlaid with the plan. With `plan.await_restore`, they also select a backup to restore.
+
     Args:
         directory: the output directory, which must already contain the certificate authority.
         plan: the settings of the new cluster. Its list of hosts is empty on Kubernetes.

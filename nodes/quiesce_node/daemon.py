@@ -239,9 +239,10 @@ async def _identify_and_run_node(
 ) -> None:
     """Load or create the node's identity, and then serve until `stop` is set.
 
-    A node without an identity gets one by joining a cluster, by being restored, or as an initial member of a new
-    cluster. The steps that wait return None if the daemon is stopped. A step that serves calls also stops `server`,
-    so a new server is opened after it.
+    The identity is the file that records which node of which cluster this is. A node without one gets it by joining
+    a cluster, by being restored, or as an initial member of a new cluster. The steps that wait return None if the
+    daemon is stopped. A step that serves calls stops `server` when it is done, and a gRPC server cannot be restarted,
+    so a new one is opened.
     """
     identity = read_identity(data.path)
     if identity is None and config.join:

@@ -125,9 +125,11 @@ class _DatasetWriter:
         on_progress: Callable[[int, int], None],
         first_message: ScanResponse,
     ) -> None:
-        """Plan the datasets from the schema in the scan's first message, and mark them as incomplete.
+        """Plan the datasets from the schema in the scan's first message, and begin writing to `destination`.
 
-        A dataset is a directory of Parquet files. `on_progress` receives the exported and total record counts.
+        A dataset is a directory of Parquet files with one class's records, which are stored in that class's record
+        clusters. The datasets are marked as incomplete until the export finishes. `on_progress` receives the exported
+        and total record counts.
         """
         self._destination = destination
         self._on_progress = on_progress

@@ -174,7 +174,9 @@ def _parse_utc_time(text: str) -> str:
 
 def add_bucket_time_option(function: Decorated) -> Decorated:
     """Add `--bucket-time`, passed as `bucket_time: str | None`. `build_past_address` adds it to an address."""
-    help_text = "Read the bucket as it was at this time, including objects deleted since then. Requires --repository."
+    help_text = (
+        "Read a versioned bucket as it was at TIME, to access backups that were deleted later. Requires --repository."
+    )
     option = click.option("--bucket-time", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)
     return option(function)
 
@@ -233,8 +235,8 @@ def find_credentials(addresses: str, ctx: click.Context | None = None) -> Creden
 def add_source_cluster_option(function: Decorated) -> Decorated:
     """Add `--source-cluster`, passed as `source_cluster: str`. Every command that accepts `latest` needs it."""
     help_text = (
-        "Name or id of the cluster that took the snapshot. Required with `latest` if the repository contains "
-        "backups of clusters with separate histories."
+        "Name or id of the cluster that took the snapshot. Required if `latest` is ambiguous because several "
+        "clusters share the repository."
     )
     return click.option("--source-cluster", default="", metavar="NAME|ID", help=help_text)(function)
 

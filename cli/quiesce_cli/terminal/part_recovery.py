@@ -50,7 +50,7 @@ ON_CONFLICT = click.Choice(["fail", "skip", "overwrite"])
 add_steps_option = click.option(
     "--allow-steps",
     is_flag=True,
-    help="Apply the changes in several transactions if concurrent updates prevent a single atomic write.",
+    help="Fall back to several transactions if a single transaction keeps conflicting with other clients' writes.",
 )
 
 
@@ -283,14 +283,14 @@ def _summarise_undo(job: Job) -> list[str]:
     report = job.recovery.report
     part = report.part
     undo = request.undo.resolved
-    # `total` summarises all the statements to undo.
-    total = undo.total
+    statements = undo.total
     is_single = len(undo.ids) == 1
 
-    subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
-    subject += f" in `{total.database}`"
-    # `report.statement_id` identifies the undo's own write. Without it and without records, nothing changes.
-    if not report.records and not report.statement_id:
+    subject = f"statement {format_statement_id(statements.id)}" if is_single else f"{len(undo.ids):,} statements"
+    subject += f" in `{statements.database}`"
+    # An undo that writes anything gets a statement id of its own.
+    changes_nothing = not report.records and not report.statement_id
+    if changes_nothing:
         outcome = "Nothing can be undone" if part.skipped else "Nothing to undo"
         return [f"{outcome} for {subject}."]
 
@@ -302,11 +302,11 @@ def _summarise_undo(job: Job) -> list[str]:
         return [f"Undid {subject}, and changed {changes}."]
 
     if is_single:
-        origin = f"The statement ran at {format_time(total.first_ms)}"
+        origin = f"The statement ran at {format_time(statements.first_ms)}"
     else:
-        origin = f"The statements ran from {format_time(total.first_ms)} to {format_time(total.last_ms)}"
-    if total.user:
-        origin += f", as user {total.user}"
+        origin = f"The statements ran from {format_time(statements.first_ms)} to {format_time(statements.last_ms)}"
+    if statements.user:
+        origin += f", as user {statements.user}"
     return [f"This undoes {subject}, and changes {changes}.", f"{origin}."]
 
 

@@ -138,7 +138,11 @@ class RestoreSummary:
         return [*texts, *describe_omissions(self.manifest)]
 
     def _list_warnings(self) -> list[str]:
-        """Return warnings about users who could not be restored, and about revoked credentials that work again."""
+        """Return warnings about users who could not be restored, and about revoked credentials that work again.
+
+        A restore rolls back user accounts along with the data. For example, a token that was revoked on Tuesday is
+        valid again after a restore to Monday.
+        """
         user_table = self._get_user_table()
         if user_table is None:
             return []
@@ -152,13 +156,13 @@ class RestoreSummary:
 
         # Users are restored as of the recovery point if the archive records user changes, or else as of the snapshot.
         snapshot_ms = self.snapshot.log_position.time_ms
-        users_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
-        # No warning is needed if user changes were replayed to the end of the archive, or a standby will follow them.
+        users_as_of_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
+        # No revocation is lost if all archived user changes were replayed, or if a standby will go on to apply them.
         target = self.options.target
-        is_end_of_archive = target is not None and target.end and users_ms > snapshot_ms
-        if user_table.user_count and not (is_end_of_archive or self.options.standby):
+        replayed_all_user_changes = target is not None and target.end and users_as_of_ms > snapshot_ms
+        if user_table.user_count and not (replayed_all_user_changes or self.options.standby):
             warnings.append(
-                f"users are restored as of {format_time(users_ms)}. Later revocations are lost: "
+                f"users are restored as of {format_time(users_as_of_ms)}. Later revocations are lost: "
                 "revoked tokens, old passwords, and deleted or locked users work again. "
                 "Check `quiesce users` and `quiesce users tokens`."
             )

@@ -116,17 +116,19 @@ class Authenticator:
 
         A successful login gets its own client with the user's token, and is cached. To slow down password guessing,
         `self._delays` counts the failed attempts from each `source`, and rejects further attempts for a while.
+        Each wrong password is counted once: up front if the user has a cached login, and otherwise when the cluster
+        rejects it. A successful login clears the count.
         """
         # If the user has a cached login, the right password would have been accepted immediately. An attacker can
         # therefore recognize a wrong guess without waiting for the cluster, so count the failure up front.
-        is_counted = self._sessions.has_login(source.name)
-        if is_counted:
+        is_counted_up_front = self._sessions.has_login(source.name)
+        if is_counted_up_front:
             self._delays.count_failure(source)
 
         # The user is not authenticated yet, so charge the request and its login slot to the source address.
         principal = self.admit_without_log_in(exchange).principal
         with await self._capacity.log_ins.wait_and_acquire(principal, HTTP_WAIT_S):
-            if not is_counted:
+            if not is_counted_up_front:
                 # Other attempts may have failed or succeeded while this one waited for a slot.
                 self._delays.check(source)
                 if (login := self._sessions.find_login(source.name, password)) is not None:
@@ -138,7 +140,7 @@ class Authenticator:
                     raise
                 # The leader also delays logins after a failure. Start or restart our delay now, so that it expires
                 # after the leader's. Otherwise the leader could reject the next attempt that we let through.
-                self._delays.count_failure(source, is_counted=is_counted)
+                self._delays.count_failure(source, is_counted=is_counted_up_front)
                 return None
         self._delays.forget_failures(source)
 

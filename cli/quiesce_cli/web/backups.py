@@ -187,11 +187,12 @@ class BackupReader:
         window = None
         end_command = ""
         if report and newest:
+            # The latest period that allows point-in-time restores, and the command that restores to its end.
             window, end_command = inventory.find_archive_end(report.archive, newest)
 
         # The page needs a restore command for each snapshot that appears in the list, the headline or a calendar.
         calendar_start_ms = now_ms - CALENDAR_DAYS * DAY_MS
-        offered = [
+        shown_snapshots = [
             snapshot
             for rank, snapshot in enumerate(snapshots)
             if rank < STATUS_SNAPSHOTS or snapshot is newest or snapshot.log_position.time_ms > calendar_start_ms
@@ -204,7 +205,9 @@ class BackupReader:
             "answer": build_restore_headline(snapshots, inventory.repository_errors, window, report),
             "archive": to_json_form(report.archive) | {"restore_command": end_command} if report else None,
             "newest": newest.id if newest else None,
-            "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
+            "restore_commands": {
+                snapshot.id: inventory.format_restore_command(snapshot) for snapshot in shown_snapshots
+            },
             "list_commands": [
                 shlex.join(["quiesce", "snapshots", "--repository", status.address_with_profile])
                 for status in inventory.repositories.values()

@@ -283,7 +283,8 @@ async def handle_export(request: WebRequest) -> Response:
     """
     session = request.session
     slot = await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
-    thread = StatementThread()
+    # This starts no thread. It lets the export thread run the client's calls on this event loop.
+    loop_bridge = StatementThread()
     context = contextvars.copy_context()
     try:
         read_fd, write_fd = os.pipe()
@@ -297,13 +298,13 @@ async def handle_export(request: WebRequest) -> Response:
         try:
             # The pipe breaks if the client disconnects.
             with contextlib.suppress(BrokenPipeError):
-                asyncio.run(export_database(ExportClientProxy(session.client, thread), session.database, write_fd))
+                asyncio.run(export_database(ExportClientProxy(session.client, loop_bridge), session.database, write_fd))
         finally:
             os.close(write_fd)
 
-    exporting = asyncio.create_task(slot.run_in_thread(lambda: context.run(run_export)))
+    export_task = asyncio.create_task(slot.run_in_thread(lambda: context.run(run_export)))
     # Retrieve any exception, or asyncio would log it as "never retrieved" after the client disconnects.
-    exporting.add_done_callback(lambda task: task.cancelled() or task.exception())
+    export_task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     content = asyncio.StreamReader()
     pipe, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(content), reader)
@@ -311,7 +312,7 @@ async def handle_export(request: WebRequest) -> Response:
     first_chunk = await content.read(_CHUNK_BYTES)
     if not first_chunk:
         # The export failed before it wrote anything. This raises its error.
-        await exporting
+        await export_task
 
     async def stream_chunks() -> AsyncGenerator[bytes, None]:
         chunk = first_chunk
@@ -319,7 +320,7 @@ async def handle_export(request: WebRequest) -> Response:
             yield chunk
             chunk = await content.read(_CHUNK_BYTES)
         # An error here aborts the connection, so the client cannot mistake a truncated file for a complete one.
-        await exporting
+        await export_task
 
     headers = {"Content-Disposition": f"attachment; filename={quote(session.database)}.gz"}
     return StreamingResponse(stream_chunks(), headers=headers, media_type="application/x-gzip")

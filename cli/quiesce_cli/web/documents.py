@@ -275,8 +275,11 @@ def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
 def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[ScriptStep]:
     """Return the script steps that create (`kind` is "c"), update ("u") or delete ("d") a record.
 
-    A step can be a function that builds its statement when the script reaches it. That is needed here, because the
-    statement depends on the stored record and the database's time zone. The last step returns the resulting record.
+    Creating is a single INSERT. Updating or deleting is the script `BEGIN; UPDATE or DELETE; LET record = SELECT;
+    COMMIT; RETURN record`, which fails if the submitted version differs from the stored one.
+
+    The write step is a function that builds its statement when the script reaches it, because the statement depends
+    on the stored record and the database's time zone. That function adjusts `submitted.document` in place.
     """
 
     def build_insert(database: DatabaseAccess) -> Statement:

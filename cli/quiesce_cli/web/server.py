@@ -176,7 +176,11 @@ class WebServer:
         self._authenticator = Authenticator(client, cluster, self.sessions, self.capacity)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request within its deadline. This is the ASGI entry point."""
+        """Handle one request within its deadline. This is the ASGI entry point, which uvicorn calls.
+
+        `_serve_request` does the work. This wrapper sends large response bodies in small parts, and turns a timeout
+        into an error response if nothing has been sent yet.
+        """
         if scope["type"] != "http":
             return
         response_started = False
@@ -339,7 +343,8 @@ class WebServer:
     async def _serve_status_request(self, exchange: Exchange, arguments: list[str]) -> Response:
         """Handle a request under /status/. If the cluster has users, every path except `session` requires a login.
 
-        The status page has its own cookie, and does not accept a session that belongs to a database.
+        /status/session is exempt because the page uses it to log in. The page has its own cookie, and does not accept
+        sessions from OrientDB's API, which are recognizable because they belong to a database.
         """
         cookie = exchange.request.cookies.get(_PAGE_COOKIE, "")
         session = self.sessions.find(cookie)
@@ -363,7 +368,8 @@ class WebServer:
             request = WebRequest(exchange.request, arguments, session, self.capacity, exchange.cleanup)
             if arguments == ["session"]:
                 return await self._handle_page_session(exchange, request, cookie, user)
-            if user is None:
+            needs_login = user is None
+            if needs_login:
                 return build_login_required_response()
             return await _call_handler(request, self._status.respond)
         except NotAuthenticated:

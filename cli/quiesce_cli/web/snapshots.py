@@ -144,7 +144,10 @@ async def compare_with_now(
     """Compare a `database` from a snapshot with the live one, and return the differences with recovery commands.
 
     With `class_name`, list the first differing records in that class. Otherwise, return counts for every class. If the
-    comparison times out, return a command to run it in a shell instead. `lineage` is the live cluster's ancestry.
+    comparison times out, return a command to run it in a shell instead. Commands are only suggested, never run.
+
+    `path` identifies the snapshot and database in the request URL. `lineage` identifies the live cluster and its
+    ancestors, and is used to check that the snapshot belongs to this cluster's history.
     """
     # This allows the comparison to be cancelled if the client disconnects.
     request.read_only = True

@@ -108,10 +108,11 @@ class BatchedMethod:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __call__(self, request: Any, *, timeout: float, metadata: Metadata) -> Any:
-        """Send a request, as part of a batch if possible, and return its response.
+        """Send a request and return its response. Concurrent requests are batched, so that they share one gRPC call.
 
-        The request gets its own gRPC call if it is large, if no other request is queued with it, or if its response
-        does not fit into a combined response.
+        The request is queued until the batcher flushes the queue, which resolves its future. In three cases it is
+        sent directly instead: it is too large to queue, it was alone in the queue, or its response does not fit into
+        the batch's response.
 
         Raises:
             grpc.aio.AioRpcError: the call failed.

@@ -291,11 +291,12 @@ class CallDispatcher:
     def handle_failed_attempt(
         self, attempts: RetryState, address: str, error: QuiesceError, *, final: bool = False
     ) -> None:
-        """Record a failed attempt, and start the background work that it calls for.
+        """Handle a failed attempt at `address`: return if the call should be retried, or else raise its error.
 
-        That work is probing failed nodes, refreshing the member list, or searching for a new primary. The method
-        returns normally if the call should be retried, and raises the call's error if the failure is not retryable or
-        `final` is set.
+        Either way, start the background work that helps later attempts find a working node: probing failed nodes,
+        refreshing the member list, or searching for a standby cluster that was promoted to primary.
+
+        `final` forbids a retry, for example because a stream has already delivered responses.
         """
         now_s = time.monotonic()
         can_retry = attempts.record_failure(self.router, address, error, now_s)
@@ -631,10 +632,11 @@ class Discovery:
         attempts.contacted.clear()
 
     async def _watch_drains(self, *, refresh: bool) -> None:
-        """Long-poll WatchDrain and pass each result to the router, until the client becomes idle.
+        """Keep the router informed of which node is drained for a backup, until the client becomes idle.
 
-        This is necessary because a node that is drained for a backup still accepts calls, so no error would make the
-        client avoid it. With `refresh`, fetch the member list first.
+        A drained node still accepts calls, so no error would make the client avoid it. This background task therefore
+        long-polls WatchDrain, which returns the member list when the drained node changes or DRAIN_WAIT_S passes.
+        With `refresh`, fetch the member list first.
         """
         try:
             if refresh:

@@ -156,7 +156,9 @@ class LoopThread(ProcessLocal):
         self._closed = False
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine in the loop, and wait for its result.
+        """Run a coroutine in the background event loop, and block the calling thread until it has a result.
+
+        This is how the synchronous client calls the asynchronous one. The loop is started if necessary.
 
         Raises:
             ClientClosed: the client was closed before or during the call.
@@ -166,12 +168,12 @@ class LoopThread(ProcessLocal):
         try:
             process.check_grpc_usable()
             with process.fork_lock:
-                running = self._ensure_running()
-                future = running.submit(coroutine)
+                running_loop = self._ensure_running()
+                future = running_loop.submit(coroutine)
                 if future is None:
                     # The loop is stopping, and accepts no more work.
                     _raise_closed()
-                running.calls.add(future)
+                running_loop.calls.add(future)
             return future.result()
         except BaseException as error:
             if future is None:
@@ -179,13 +181,13 @@ class LoopThread(ProcessLocal):
                 coroutine.close()
                 raise
             # Ctrl-C in the waiting thread must not leave the call running.
-            running.cancel(future)
-            if running.is_stopping and isinstance(error, concurrent.futures.CancelledError):
+            running_loop.cancel(future)
+            if running_loop.is_stopping and isinstance(error, concurrent.futures.CancelledError):
                 _raise_closed()
             raise
         finally:
             if future is not None:
-                running.calls.discard(future)
+                running_loop.calls.discard(future)
 
     def _ensure_running(self) -> _RunningLoop:
         if self._closed or process.is_exiting:

@@ -93,9 +93,12 @@ class RecordChange:
     async def write_if_unchanged(self, new_fields: Mapping[str, Any] | None) -> None:
         """Perform the write step of an optimistic read-modify-write, unless the record changed since it was read.
 
-        `_base_record` is the record as it was read. `new_fields` is what the application's function returned for it,
-        where None means no change. `self.record` is set if the write succeeds or there is nothing to write. After a
-        conflict or a lost response, it remains None, and the caller tries again.
+        `new_fields` is what the application's function returned for `_base_record`, the record as it was read.
+        The outcome is left in attributes for the caller's retry loop:
+
+        * Nothing to write (`new_fields` is None, or the same as before): `record` is the record as it was read.
+        * Written: `record` is the new version, built locally from the fields that were sent.
+        * A version conflict or a lost response: `record` stays None, `_failure` is the error, and the caller retries.
         """
         if self._base_record is None:
             raise AssertionError
@@ -131,16 +134,16 @@ class RecordChange:
 
         self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
         # The node preserves the graph fields (`out`, `in`, `out_*` and `in_*`) of vertices and edges, even if the
-        # function omitted them.
-        omitted_fields = {
+        # function omitted them. Add them back, so that the result matches the stored record.
+        omitted_graph_fields = {
             name: value
             for name, value in self._base_record.items()
             if name not in new_fields and name.partition("_")[0] in ("out", "in")
         }
-        if omitted_fields:
+        if omitted_graph_fields:
             # The change is already applied, so a failed read must not look like a failed change.
             with suppress(QuiesceError):
-                self.record = await self._add_kept_fields(self.record, omitted_fields)
+                self.record = await self._add_kept_fields(self.record, omitted_graph_fields)
 
     async def _add_kept_fields(self, written: Record, omitted_fields: Mapping[str, Any]) -> Record:
         """Read the record back, and return the written version including the graph fields that the node preserved."""

@@ -139,12 +139,13 @@ class PrimaryTracker:
     async def survey_addresses(self, timeout_s: float, grace_s: float) -> AddressSurvey:
         """Ask all configured addresses concurrently for their member list, and return one response per cluster.
 
+        The addresses may belong to several clusters, such as a primary and its standby, so one response is not enough.
         Each request may take `timeout_s`, but the survey stops at most `grace_s` after the first response. Once a node
         that knows its leader has responded, its peers are no longer awaited, so a node that hangs causes no delay.
         """
         survey = AddressSurvey()
         answers: dict[str, MemberList] = {}
-        awaited = set(self._router.seeds)
+        pending_addresses = set(self._router.seeds)
 
         async def query_address(address: str) -> None:
             try:
@@ -155,8 +156,8 @@ class PrimaryTracker:
                 answers[address] = answer
                 self._cluster_ids[address] = answer.cluster_id
                 if answer.leader_id:
-                    awaited.difference_update(_collect_addresses(answer))
-            awaited.discard(address)
+                    pending_addresses.difference_update(_collect_addresses(answer))
+            pending_addresses.discard(address)
 
         tasks = [asyncio.create_task(query_address(address)) for address in self._router.seeds]
         try:
@@ -165,7 +166,7 @@ class PrimaryTracker:
                 async with asyncio.timeout(None) as grace:
                     for finished in asyncio.as_completed(tasks):
                         await finished
-                        if not awaited:
+                        if not pending_addresses:
                             break
                         if answers and grace.when() is None:
                             grace.reschedule(asyncio.get_running_loop().time() + grace_s)

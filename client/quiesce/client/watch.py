@@ -30,7 +30,7 @@ from quiesce.rpc.method import Idempotency
 from quiesce.v1.changes_pb2 import Change, DefinitionChange, LinkChange, WatchRequest, WatchResponse
 
 # A watch gives up after this many consecutive streams fail right after their first response.
-_MAX_FRUITLESS_STREAMS = 10
+_MAX_STREAMS_WITHOUT_PROGRESS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,14 +233,18 @@ def _is_after_takeover(response: WatchResponse, takeover: ChangePosition | None)
 
 
 async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
-    """Yield watch responses indefinitely, reopening the stream after transient failures.
+    """Yield a database's change feed indefinitely, hiding node failures by reopening the stream.
 
-    `request.after` is advanced with every response, so a new stream resumes where the previous one stopped. The watch
-    fails if an error is not retryable, if no node responds within the client's timeout, or if too many streams in a
-    row break without making progress.
+    This modifies `request`: each response's resume token is saved in `request.after`, so that the next stream
+    continues where the previous one stopped.
+
+    Raises:
+        ClusterReplaced: a standby was promoted to replace the watched cluster. The old primary may keep streaming,
+            but changes past the takeover position are not yielded, because the new primary does not have them.
+        QuiesceError: the error is permanent, no node responds, or too many streams in a row break without progress.
     """
     call = rpc.Changes.Watch.with_request(request)
-    fruitless_streams = 0
+    streams_without_progress = 0
     while True:
         attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
         # A resume position is only meaningful to the cluster that issued it.
@@ -249,10 +253,10 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
         response_count = 0
         try:
             async for response in responses:
-                takeover = calls.tracker.takeover_positions.get(attempts.cluster_id)
-                if _is_after_takeover(response, takeover):
-                    # The response is past the point at which a standby took over, so the new primary does not have
-                    # these changes. Raise ClusterReplaced, because an unfenced old primary would keep streaming.
+                # None unless the client has switched from this cluster to a promoted standby.
+                takeover_position = calls.tracker.takeover_positions.get(attempts.cluster_id)
+                if _is_after_takeover(response, takeover_position):
+                    # Raises ClusterReplaced.
                     calls.check_not_moved(attempts.cluster_id)
                 response_count += 1
                 request.after.CopyFrom(response.token)
@@ -260,10 +264,11 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
         except QuiesceError as error:
             # The first response of a stream never contains changes.
             made_progress = response_count > 1
-            fruitless_streams = 0 if made_progress else fruitless_streams + 1
+            streams_without_progress = 0 if made_progress else streams_without_progress + 1
             is_transient = error.retryable or is_outcome_ambiguous(error)
-            # A failure before the first response was already retried by `stream_with_retries`.
-            if response_count == 0 or not is_transient or fruitless_streams >= _MAX_FRUITLESS_STREAMS:
+            # `stream_with_retries` does its own retrying until the first response.
+            was_already_retried = response_count == 0
+            if was_already_retried or not is_transient or streams_without_progress >= _MAX_STREAMS_WITHOUT_PROGRESS:
                 raise
         finally:
             await responses.aclose()

@@ -178,14 +178,18 @@ class SessionWriter:
     async def _write_in_session(
         self, request: WriteRequest, call_attempts: RetryState, required_cluster_id: str
     ) -> WriteResponse:
-        """Send a write to the current cluster under a new sequence number, and determine its outcome.
+        """Send a write under a new session sequence number, which lets the cluster deduplicate its retries.
 
-        The cluster deduplicates retries by session and sequence number. If the session has expired and the write was
-        certainly not applied, retry in a new session. If the write may have been applied, use the last part of the
-        timeout (SETTLE_TIME_FRACTION) to ask the cluster for its outcome. If the write may still take effect after
-        that (`pending.open`), or the call is cancelled, a background task keeps asking.
+        If sending fails, the next step depends on what is known:
 
-        `call_attempts.cluster_id` is set to the cluster that received the write, or is empty if it was never sent.
+        * The session expired: start over in a new one, unless the write may already have been applied.
+        * The write was certainly rejected: raise the error.
+        * Otherwise, *settle* it: ask the cluster for its outcome. SETTLE_TIME_FRACTION of the time is kept for this.
+
+        `pending` stays open while the write can still take effect. If it is open on exit, a background task settles it.
+
+        This sets `call_attempts.cluster_id` to the cluster that received the write (empty if it was never sent), so
+        that the caller knows which cluster a refusal came from.
         """
         while True:
             call_attempts.cluster_id = ""
@@ -193,14 +197,14 @@ class SessionWriter:
             try:
                 session.check_cluster(required_cluster_id)
                 send_timeout_s = call_attempts.check_remaining_s(time.monotonic()) * (1 - SETTLE_TIME_FRACTION)
-                attempts = call_attempts.derive_with_timeout(send_timeout_s)
+                send_attempts = call_attempts.derive_with_timeout(send_timeout_s)
             except QuiesceError:
                 # Pass the unused slot on to another write.
                 self._wake_waiting_writes()
                 raise
 
             call_attempts.cluster_id = session.cluster_id
-            attempts.pin_to_cluster(session.cluster_id)
+            send_attempts.pin_to_cluster(session.cluster_id)
             pending = _PendingWrite(session, session.allocate_sequence(), request.database)
             request.session_id = session.session_id
             request.sequence = pending.sequence
@@ -208,7 +212,7 @@ class SessionWriter:
 
             try:
                 response = await self._calls.call_with_retries(
-                    lambda node: node.write, request, attempts, target=RoutingTarget.LEADER
+                    lambda node: node.write, request, send_attempts, target=RoutingTarget.LEADER
                 )
                 pending.close()
                 return response
@@ -217,14 +221,14 @@ class SessionWriter:
                     pending.close()
                     if self._session is session:
                         self._session = None
-                    if attempts.maybe_applied:
+                    if send_attempts.maybe_applied:
                         # The first attempt may have been applied before the cluster deleted the session.
                         raise OutcomeUnknown(detail=error.message()) from None
                     continue
-                if not attempts.maybe_applied and denies_change(error):
+                if not send_attempts.maybe_applied and denies_change(error):
                     pending.close()
                     raise
-                call_attempts.last_error = attempts.last_error
+                call_attempts.last_error = send_attempts.last_error
                 return await self._resolve_write_outcome(pending, call_attempts)
             finally:
                 if pending.open:
@@ -260,7 +264,8 @@ class SessionWriter:
 
             # Propagate any unexpected exception from the task.
             settle_task.result()
-            # FailedAfterChange means that the settle request itself was rejected, so waiting longer would not help.
+            # The task leaves its failure in `_settle_error`. FailedAfterChange there wraps the cluster's refusal to
+            # answer the settle request, so waiting longer would not help.
             refusal = self._settle_error.__cause__ if isinstance(self._settle_error, FailedAfterChange) else None
             if isinstance(refusal, NotAuthenticated | WrongCluster):
                 raise refusal.kind(**refusal.fields)
@@ -303,10 +308,15 @@ class SessionWriter:
         raise call_attempts.build_timeout_error()
 
     async def _settle_write(self, pending: _PendingWrite, attempts: RetryState) -> WriteResponse:
-        """Find out what happened to a write, by sending an empty request with the same sequence number.
+        """Find out what happened to an unanswered write, by sending an empty request with the same sequence number.
 
-        If the write was applied, the cluster returns its stored response. If it never arrived, the response contains no
-        records, and the cluster rejects any delayed copy. `pending` is closed unless the write may still take effect.
+        The cluster stores one outcome per sequence number, so there are three possible answers:
+
+        * The write was applied: its stored response is returned.
+        * The write failed: its stored error, which is marked with FINAL_OUTCOME_FIELD, is raised.
+        * The write never arrived: the response has no records. The number is now used, so a delayed copy is rejected.
+
+        `pending.close()` records that the write can no longer take effect, even if its outcome remains unknown.
 
         Raises:
             OutcomeUnknown: the cluster did not respond, rejected this request, discarded the outcome, or was replaced.
@@ -333,8 +343,8 @@ class SessionWriter:
             if isinstance(call_error, FailedAfterChange):
                 # The retry layer wraps an error that follows a lost attempt. Classify the underlying error.
                 error = cast("QuiesceError", call_error.__cause__)
-            if error.fields.pop(FINAL_OUTCOME_FIELD, None):
-                # This error is the stored outcome of the original write.
+            is_stored_outcome = error.fields.pop(FINAL_OUTCOME_FIELD, None)
+            if is_stored_outcome:
                 pending.close()
                 raise error from None
             if session.cluster_id in self._calls.tracker.former_ids:

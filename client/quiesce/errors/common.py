@@ -264,7 +264,8 @@ class ChangesTrimmed(NotApplied, status=Status.OUT_OF_RANGE, exit_code=ExitCode.
 
     template = (
         "Cannot resume the watch from position {position}, because only changes after position {complete_after} are "
-        "still stored. Scan the database again, then start a new watch with the token that the scan returns."
+        "still stored. To catch up, read the current data with a scan, then start a new watch with the token "
+        "that the scan returns."
     )
 
 
@@ -305,7 +306,8 @@ class LeaseLost(QuiesceError, status=Status.ABORTED):
     """The lease of a drained node has expired, or was released."""
 
     template = (
-        "The operation cannot continue, because its reservation of the node (lease {epoch}) expired or was released. "
+        "The operation cannot continue, because the node is no longer reserved for it: lease {epoch} expired or "
+        "was released. "
         "Start the operation again."
     )
 

@@ -102,8 +102,8 @@ def archive_advanced(*, number: object, repository: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The replicas returned different data for {subject}, and too few of them agree to determine which is "
-    "correct. One of them is probably damaged.",
+    message="The replicas returned different data for {subject}, and no version has a majority. One replica is "
+    "probably damaged.",
     remedy="Run `quiesce status` to find the nodes that are down, and start them to break the tie.",
 )
 def no_majority_agrees(*, subject: object) -> None: ...
@@ -161,7 +161,8 @@ def unknown_statement(*, repository: object, statement: object) -> None: ...
     AmbiguousStatement,
     Status.FAILED_PRECONDITION,
     message="Statement id {statement} is ambiguous, because clients used it for several statements: {choices}.",
-    remedy="For `undo`, also specify the database and the user. For other commands, use `--at POSITION` instead of "
+    remedy="To select one, add `--database` and `--user` if you are running `undo`. With other commands, use `--at "
+    "POSITION` instead of "
     "`--before`.",
 )
 def ambiguous_statement(*, statement: object, choices: object) -> None: ...

@@ -73,8 +73,8 @@ def backup_cancelled(*, job_id: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="Node {node_id} cannot find the checkpoint (temporary copy of its data) for this backup, which holds "
-    "lease {epoch}. The node may have been restarted.",
+    message="Node {node_id} cannot find the checkpoint for this backup (lease {epoch}). A checkpoint is the "
+    "temporary copy of the data that a backup reads from. The node may have been restarted.",
     remedy="Run the backup again.",
 )
 def no_checkpoint(*, node_id: object, epoch: object) -> None: ...

@@ -45,7 +45,8 @@ def sequence_reused(*, sequence: object, session_id: object) -> None: ...
     retryable=True,
     message="The request was not sent, because the outcome of an earlier write from this client is still unknown after "
     "{seconds:duration} ({detail}).",
-    remedy="Try again, or read with `stale=True`, which does not wait for earlier writes.",
+    remedy="Reads wait for earlier writes so that they return up-to-date data. Try again, or pass `stale=True` to "
+    "read without waiting.",
 )
 def earlier_write_open(*, seconds: object, detail: object) -> None: ...
 

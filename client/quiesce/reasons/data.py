@@ -104,7 +104,8 @@ def record_too_large(*, size: object, limit: object) -> None: ...
 
 @define_error(
     BatchTooLarge,
-    message="The write is too large for continuous backup: it produces {size} {unit}, and the limit is {limit}.",
+    message="The write is too large for continuous backup: it would add {size} {unit} to the change log, and the "
+    "limit is {limit}.",
     remedy="Split the batch. If a single record exceeds the limit, reduce the number of indexed values in it, or drop "
     "some DICTIONARY indexes on its class.",
 )
@@ -124,8 +125,8 @@ def invalid_database_name(*, database: object) -> None: ...
     NotApplied,
     Status.FAILED_PRECONDITION,
     message="This operation is only allowed during an import, and database `{database}` is not being imported.",
-    remedy="Run `quiesce databases` to check whether the import has already finished. If you are creating records, do "
-    "not set their positions or versions.",
+    remedy="Run `quiesce databases` to check whether the import has already finished. To create records outside an "
+    "import, let the database assign their positions and versions.",
 )
 def database_not_importing(*, database: object) -> None: ...
 

@@ -95,8 +95,9 @@ def schema_change_not_undone(*, statement: object, database: object, remedy: obj
     Status.FAILED_PRECONDITION,
     message="Cannot undo this time range, because it includes an earlier undo: statement {statement}, which reverted "
     "{undone}. Reverting that undo would reapply the original changes. Nothing was changed.",
-    remedy="To skip that undo, specify a later `--since`. To repeat or finish the undo, move `--since` back to "
-    "include the original statements. To revert the undo, specify its statement id.",
+    remedy="To leave that undo in place, set `--since` to a time after it. If it was interrupted, finish it by "
+    "setting `--since` to a time before the original statements. If you do want to revert it, specify its "
+    "statement id.",
 )
 def undo_in_selection(*, statement: object, undone: object) -> None: ...
 
@@ -226,7 +227,7 @@ def recovery_interrupted(*, detail: object) -> None: ...
     Status.ABORTED,
     exit_code=ExitCode.UNKNOWN_OUTCOME,
     message="Recovery {job_id} did not finish: {detail}. It may have written some or all of its records.",
-    remedy="To finish the recovery, run it again with the same snapshot (or, for an undo, the same statement ids), as "
-    "shown by `quiesce jobs show {job_id}`.",
+    remedy="To finish the recovery, run it again with the same snapshot. To finish an undo, use the same statement "
+    "ids. You can look these up with `quiesce jobs show {job_id}`.",
 )
 def recovery_unfinished(*, job_id: object, detail: object) -> None: ...

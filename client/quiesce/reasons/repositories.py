@@ -147,8 +147,7 @@ def too_many_pages(*, pages: object, limit: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="The snapshot was not saved, because its {object} is invalid, which would make it impossible to restore: "
-    "{detail}.",
+    message="The snapshot was not saved, because it would be impossible to restore. Its {object} is invalid: {detail}.",
     remedy="Report this as a bug. If only one database is affected, back up the others with `--database`.",
 )
 def snapshot_unreadable(*, object: object, detail: object) -> None: ...

@@ -17,7 +17,7 @@ def statement_too_large(*, limit: object, unit: object, purpose: object, remedy:
     NotApplied,
     Status.INVALID_ARGUMENT,
     message="Invalid use of a transaction or script: {detail}.",
-    remedy="See the sections on transactions and scripts in docs/sql.md.",
+    remedy="See the sections on transactions and scripts in the SQL documentation.",
 )
 def invalid_transaction(*, detail: object) -> None: ...
 

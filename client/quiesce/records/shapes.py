@@ -150,28 +150,28 @@ class _ShapeParser:
             code = self.lookahead
             self._offset += 1
 
-        common: Shape | None = None
+        shared_item_shape: Shape | None = None
         if self._accept_token("["):
             items: list[Shape] = []
             if self._accept_token("*"):
-                common = self.parse_shape(depth + 1)
+                shared_item_shape = self.parse_shape(depth + 1)
             else:
                 items.append(self.parse_shape(depth + 1))
                 while self._accept_token(";"):
                     items.append(self.parse_shape(depth + 1))
             self._expect_token("]")
-            return Shape(code, common, items=tuple(items))
+            return Shape(code, shared_item_shape, items=tuple(items))
 
         if self._accept_token("{"):
             keys: dict[str, Shape] = {}
             if self._accept_token("*"):
-                common = self.parse_shape(depth + 1)
+                shared_item_shape = self.parse_shape(depth + 1)
             else:
                 self._parse_map_entry(keys, depth)
                 while self._accept_token(";"):
                     self._parse_map_entry(keys, depth)
             self._expect_token("}")
-            return Shape(code, common, keys=keys)
+            return Shape(code, shared_item_shape, keys=keys)
         return Shape(code)
 
     def _parse_map_entry(self, keys: dict[str, Shape], depth: int) -> None:

@@ -90,7 +90,7 @@ def build_operations(writes: Sequence[RecordWrite]) -> list[Operation]:
 
 
 def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
-    """Convert a write to an unlink, delete, update or create operation. A negative position marks a new record.
+    """Convert a write that the SQL engine planned to the unlink, delete, update or create operation for the node.
 
     `is_linked` means that a write in the same request links to this new record, so the node needs its temporary id.
     `write.unlinked` lists links to remove from a vertex. Otherwise, a write without a body is a deletion.
@@ -101,6 +101,7 @@ def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
     """
     rid = write.rid
     if write.unlinked:
+        # A negative position is the temporary id of a record that is not stored yet.
         links = [link.to_proto() for link in write.unlinked if link.position >= 0]
         return Operation(unlink=Unlink(cluster=rid.cluster, position=rid.position, links=links))
     if write.body is None:
@@ -108,7 +109,8 @@ def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
         operation.delete.expected_body = write.expected_body
         operation.delete.with_edges = bool(write.expected_body)
         return operation
-    if rid.position >= 0:
+    is_stored = rid.position >= 0
+    if is_stored:
         operation = update(rid, write.body, expected_version=write.version, unsafe=write.unsafe)
         operation.update.expected_body = write.expected_body
         return operation

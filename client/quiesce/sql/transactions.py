@@ -219,7 +219,8 @@ class StagedTransaction:
     def commit(self, statement_id: int) -> bool:
         """Send all staged changes as one atomic write, and return whether there were any.
 
-        New records have temporary ids, with negative positions. Afterwards, `final_ids` maps them to permanent ids.
+        New records have temporary ids, with negative positions, until the node assigns permanent ones. The assigned
+        ids and versions are saved, so that `refresh_value` can update rows that were returned before the commit.
 
         Raises:
             StaleVersion, UnknownRecord: another client modified or deleted a record that this transaction changed.
@@ -228,14 +229,15 @@ class StagedTransaction:
         """
         records = self._changes.records
         # A record that was created and then deleted never gets an id. Links to it are replaced with NO_TARGET.
-        final_ids = {rid: NO_TARGET for rid, staged in records.items() if staged.deleted and rid.position < 0}
-        discarded_ids = {str(rid): NO_TARGET for rid in final_ids}
+        discarded_ids = {rid: NO_TARGET for rid, staged in records.items() if staged.deleted and rid.position < 0}
+        discarded_ids_by_text = {str(rid): NO_TARGET for rid in discarded_ids}
         writes = []
         for rid, staged in records.items():
-            if staged.unlinked and rid.position >= 0:
+            is_stored = rid.position >= 0
+            if staged.unlinked and is_stored:
                 writes.append(RecordWrite.unlink(rid, staged.unlinked))
-            if staged.is_written and rid not in final_ids:
-                body = None if staged.deleted else replace_temporary_ids(staged.base.body, discarded_ids)
+            if staged.is_written and rid not in discarded_ids:
+                body = None if staged.deleted else replace_temporary_ids(staged.base.body, discarded_ids_by_text)
                 writes.append(RecordWrite(rid, staged.base.version, body, unsafe=staged.unsafe))
 
         results: Sequence[tuple[RID, int]] = ()
@@ -245,7 +247,7 @@ class StagedTransaction:
             results = results[: len(writes)]
 
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
-        self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
+        self.final_ids = discarded_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
         self._final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
         self._final_versions = {rid: version for rid, (_, version) in written.items()}
         return bool(writes)
@@ -360,28 +362,28 @@ class _OverlayView(DatabaseView):
         staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
         plan = staged_index.plan
         try:
-            entries = {
+            encoded_keys = {
                 plan.prefix + indexing.encode_key(plan.fields, decode_exact_json(encode_key(key))) for key in keys
             }
         except indexing.InvalidKeyValue:
             # For example, the key is a temporary id.
             return None
-        stored = self._view.look_up(index, keys)
-        if stored is None:
+        stored_matches = self._view.look_up(index, keys)
+        if stored_matches is None:
             return None
 
         # Staged records whose keys are unknown until the commit match every lookup.
-        entries.add(ANY_KEY)
+        encoded_keys.add(ANY_KEY)
         # This view must not see writes staged after it was opened, but `staged_index` already reflects them. So also
         # consider the records that they changed (`_undo_log`), for which `_get_staged` returns the earlier state.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
-        candidates.update(rid for entry in entries for rid in staged_index.rids_by_key.get(entry, ()))
-        changed = [
+        candidates.update(rid for key in encoded_keys for rid in staged_index.rids_by_key.get(key, ()))
+        staged_matches = [
             staged.record
             for staged in map(self._get_staged, candidates)
-            if staged and not entries.isdisjoint(staged.compute_index_keys(plan))
+            if staged and not encoded_keys.isdisjoint(staged.compute_index_keys(plan))
         ]
-        return [*(record for record in stored if not self._get_staged(record.rid)), *changed]
+        return [*(record for record in stored_matches if not self._get_staged(record.rid)), *staged_matches]
 
     def read_ranges(
         self, index: str, ranges: Sequence[indexing.KeyInterval], *, descending: bool = False, first_records: int = 0
@@ -405,18 +407,18 @@ class _OverlayView(DatabaseView):
         # consider the records that they changed (`_undo_log`), for which `_get_staged` returns the earlier state.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for key, rids in staged_index.rids_by_key.items() if is_in_ranges(key) for rid in rids)
-        changed = [
+        staged_matches = [
             staged.record
             for staged in map(self._get_staged, candidates)
             if staged and any(map(is_in_ranges, staged.compute_index_keys(plan)))
         ]
 
         for page in self._view.read_ranges(index, ranges, descending=descending, first_records=first_records):
-            entries = [(UNORDERED_KEY, record.rid) for record in changed]
+            entries = [(UNORDERED_KEY, record.rid) for record in staged_matches]
             entries += [entry for entry in page.entries if not self._get_staged(entry[1])]
-            records = [*changed, *(record for record in page.records if not self._get_staged(record.rid))]
+            records = [*staged_matches, *(record for record in page.records if not self._get_staged(record.rid))]
             yield IndexPage(entries, records if first_records else [], page.is_last)
-            changed = []
+            staged_matches = []
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         class_name = self.schema.get_index(index).class_name

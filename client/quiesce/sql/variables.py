@@ -45,7 +45,7 @@ from quiesce.sql.syntax import (
 
 SyntaxNode = TypeVar("SyntaxNode")
 # Within these nodes, a one-row subquery can act as a scalar. So can a variable that holds a subquery's rows.
-_SINGLE_VALUE_PARENTS = (Comparison, Between, Arithmetic, Negative, Assignment, QueryVariable)
+_OPERATOR_NODES = (Comparison, Between, Arithmetic, Negative, Assignment, QueryVariable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,24 +78,25 @@ def find_variable_names(statement: object) -> set[str]:
     names = {
         node.name
         for node in nodes
-        if isinstance(node, Field | ClassTarget) or (isinstance(node, MemberAccess) and _count_parents(node.base))
+        if isinstance(node, Field | ClassTarget)
+        or (isinstance(node, MemberAccess) and _count_hops_to_outer_query(node.base))
     }
     defined_names = {node.name for node in nodes if isinstance(node, QueryVariable)}
     return {name for name in names if name.startswith("$")} - defined_names - BUILTIN_VARIABLES
 
 
-def _count_parents(expression: Expression) -> int:
+def _count_hops_to_outer_query(expression: Expression) -> int:
     """Return 1 for `$parent`, 2 for `$parent.$parent`, and so on. Return 0 for other expressions."""
     if isinstance(expression, MemberAccess) and expression.name in (PARENT, PARENT[1:]):
-        count = _count_parents(expression.base)
+        count = _count_hops_to_outer_query(expression.base)
         return count + 1 if count else 0
     return int(expression == Field(PARENT))
 
 
-def _count_parents_of_row(expression: object) -> int:
+def _count_hops_to_outer_row(expression: object) -> int:
     """Return 1 for `$parent.$current`, 2 for `$parent.$parent.$current`, and so on. Return 0 for other expressions."""
     if isinstance(expression, MemberAccess) and expression.name in (CURRENT, CURRENT[1:]):
-        return _count_parents(expression.base)
+        return _count_hops_to_outer_query(expression.base)
     return 0
 
 
@@ -116,7 +117,11 @@ def _map_children(node: Any, convert_child: Callable[[Any], Any]) -> Any:
 def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: object = None) -> SyntaxNode:
     """Return a copy of a syntax tree, with each reference to one of the `variables` replaced by its value.
 
-    `parent` is the node that contains `node`. It determines whether a variable's rows can act as a scalar.
+    This runs before planning, so that the planner sees constants and can use indexes. After `LET $n = 'Ada'`,
+    `WHERE name = $n` becomes `WHERE name = 'Ada'`.
+
+    `parent` is the syntax node that encloses `node`. If it is an operator, such as `=`, a variable that holds query
+    rows becomes a subquery instead of a list, because a one-row subquery can act as a single value.
 
     Raises:
         UnfitValue: a variable is used as a FROM target, but holds neither rows nor record ids.
@@ -124,26 +129,34 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
     """
     bound: object
     match node:
+        # `$n` in an expression, which is parsed as a field name.
         case Field(name) if name in variables:
-            bound = _build_expression(name, variables[name], is_operand=isinstance(parent, _SINGLE_VALUE_PARENTS))
+            is_operand = isinstance(parent, _OPERATOR_NODES)
+            bound = _variable_to_expression(name, variables[name], is_operand=is_operand)
+        # `FROM $n`, which is parsed as a class name.
         case ClassTarget(name) if name in variables:
-            bound = _build_target(name, variables[name])
-        case MemberAccess(base, name) if name in variables and (_count_parents(base) or _count_parents_of_row(base)):
-            # `$parent.$name` and `$parent.$current.$name` both refer to `$name`.
+            bound = _variable_to_target(name, variables[name])
+        # A subquery may qualify `$n` with an outer query or its row. It is still the same variable.
+        case MemberAccess(base, name) if name in variables and (
+            _count_hops_to_outer_query(base) > 0 or _count_hops_to_outer_row(base) > 0
+        ):
             bound = bind_variables(Field(name), variables, parent)
+        # `$n.city` must read the rows that were saved in `$n`, because the stored records may have changed since.
         case MemberAccess(base, name):
-            bound = MemberAccess(_bind_member_base(base, variables), name)
+            bound = MemberAccess(_bind_to_saved_rows(base, variables), name)
         case QueryVariable(name) if name in variables:
             raise InvalidRequest(detail=f"LET defines {name} twice; choose a different name")
+        # A result column keeps the name that it had before binding.
         case Projection(expression):
             bound = replace_column(node, bind_variables(expression, variables))
+        # `LET $alias = $n` is removed from a query, and `$alias` is bound to the same content as `$n`.
         case Select():
-            # A `LET $new = $known` clause is removed from the query, and `$new` is bound like any other variable.
-            select, scope = _separate_aliases(node, variables)
-            if select is node:
+            select_without_aliases, variables_with_aliases = _separate_aliases(node, variables)
+            has_no_aliases = select_without_aliases is node
+            if has_no_aliases:
                 bound = _map_children(node, lambda child: bind_variables(child, variables, node))
             else:
-                bound = bind_variables(select, scope)
+                bound = bind_variables(select_without_aliases, variables_with_aliases)
         case _:
             bound = _map_children(node, lambda child: bind_variables(child, variables, node))
     return cast("SyntaxNode", bound)
@@ -177,56 +190,62 @@ def bind_current_row(
     node: SyntaxNode,
     row: SqlRow,
     subquery_names: Container[str] = (),
-    distances: frozenset[int] = frozenset([1]),
-    parent: object = None,
+    hop_counts: frozenset[int] = frozenset([1]),
+    enclosing_node: object = None,
 ) -> SyntaxNode:
     """Bind a correlated subquery to one outer row, by replacing `$parent.$current` with that row's values.
+
+    The result can run as an independent query. If the outer row's city is Rome, `WHERE city = $parent.$current.city`
+    becomes `WHERE city = 'Rome'`. In SQL, each `$parent` is one hop outward, and `$current` is that query's row.
 
     Args:
         node: the subquery's SELECT or, during the recursion, a part of it.
         row: the current row of the outer query.
-        subquery_names: the row's LET variables that hold subquery results, which may act as scalars.
-        distances: how many `$parent` hops lead from `node` to the outer query. Each nested subquery adds one.
-        parent: the syntax node that contains `node`.
+        subquery_names: the row's LET variables that hold subquery results. As operands, they become subqueries
+            again, because a one-row subquery can act as a single value.
+        hop_counts: the numbers of hops that lead from `node` to the outer query. Each nested subquery adds a hop.
+        enclosing_node: the syntax node that contains `node`.
     """
+    is_one_hop_away = 1 in hop_counts
     bound: object
     match node:
         # `$parent.$current.name`: a variable or field of the outer row.
-        case MemberAccess(base, name) if _count_parents_of_row(base) in distances:
+        case MemberAccess(base, name) if _count_hops_to_outer_row(base) in hop_counts:
             row_variables = row.variables or {}
             value = Literal(row_variables.get(name, row.get(name)), format_expression(node))
-            is_subquery = name in subquery_names and isinstance(parent, _SINGLE_VALUE_PARENTS)
+            is_subquery = name in subquery_names and isinstance(enclosing_node, _OPERATOR_NODES)
             bound = Subquery(_select_items(value)) if is_subquery else value
         # `$parent.$current`: the outer row itself.
-        case MemberAccess() if _count_parents_of_row(node) in distances:
+        case MemberAccess() if _count_hops_to_outer_row(node) in hop_counts:
             bound = Literal(row.rid or Document(row.items()), format_expression(node))
         # Binding must not change a column's name.
         case Projection(expression) if subquery_names:
-            bound = replace_column(node, bind_current_row(expression, row, subquery_names, distances))
+            bound = replace_column(node, bind_current_row(expression, row, subquery_names, hop_counts))
         # `FROM $current` and `FROM $current.name` also mean the outer row, because the subquery has no row yet.
-        case ClassTarget(name) if name == CURRENT and 1 in distances:
-            bound = bind_current_row(ValueTarget(Field(name)), row, subquery_names, distances)
-        case ValueTarget(path) if 1 in distances:
+        case ClassTarget(name) if name == CURRENT and is_one_hop_away:
+            bound = bind_current_row(ValueTarget(Field(name)), row, subquery_names, hop_counts)
+        case ValueTarget(path) if is_one_hop_away:
             outer_row = MemberAccess(Field(PARENT), CURRENT)
             path = replace_subexpressions(path, lambda part: outer_row if part == Field(CURRENT) else None)
-            bound = ValueTarget(bind_current_row(path, row, subquery_names, distances))
+            bound = ValueTarget(bind_current_row(path, row, subquery_names, hop_counts))
         case _:
             if isinstance(node, Subquery):
-                distances = frozenset(distance + 1 for distance in distances)
+                hop_counts = frozenset(hops + 1 for hops in hop_counts)
             elif isinstance(node, QueryTarget):
-                # In `FROM (SELECT …)` the enclosing query has no row yet, so a single `$parent` skips that query.
-                distances = frozenset(distance + 1 for distance in distances) | (distances & {1})
-            bound = _map_children(node, lambda child: bind_current_row(child, row, subquery_names, distances, node))
+                # This adds a hop too. But the query around `FROM (SELECT …)` has no row yet, so a single `$parent`
+                # skips it, and a count of 1 also stays valid.
+                hop_counts = frozenset(hops + 1 for hops in hop_counts) | (hop_counts & {1})
+            bound = _map_children(node, lambda child: bind_current_row(child, row, subquery_names, hop_counts, node))
     return cast("SyntaxNode", bound)
 
 
-def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Expression:
+def _bind_to_saved_rows(base: Expression, variables: Mapping[str, Variable]) -> Expression:
     """Bind `$a` in `$a.name` or `$a[0].name` to its saved rows, because the stored records may have changed since."""
     match base:
         case Field(name) if name in variables and (rows := variables[name].rows) is not None:
             return Literal(list(map(_row_to_document, rows)), name)
         case Subscript(container, key):
-            return Subscript(_bind_member_base(container, variables), bind_variables(key, variables))
+            return Subscript(_bind_to_saved_rows(container, variables), bind_variables(key, variables))
     return bind_variables(base, variables)
 
 
@@ -252,17 +271,17 @@ def _row_to_document(row: SqlRow) -> Document:
     return Document(row.document | {"@rid": row.rid, "@this": row.rid, "@version": row.version})
 
 
-def _build_expression(name: str, variable: Variable, *, is_operand: bool) -> Expression:
+def _variable_to_expression(name: str, variable: Variable, *, is_operand: bool) -> Expression:
     if variable.rows is None:
         # As for a parameter, use a ListLiteral so that the planner can look up each item in an index.
         is_list = type(variable.value) is list and is_operand
         return ListLiteral(tuple(map(Literal, variable.value))) if is_list else Literal(variable.value, name)
     if is_operand:
-        return Subquery(Select(target=_build_target(name, variable)))
+        return Subquery(Select(target=_variable_to_target(name, variable)))
     return Literal([row.rid or Document(row.items()) for row in variable.rows], name)
 
 
-def _build_target(name: str, variable: Variable) -> Target:
+def _variable_to_target(name: str, variable: Variable) -> Target:
     if variable.rows is None:
         items = list_items(variable.value) if is_collection(variable.value) else [variable.value]
         if not all(isinstance(item, RID | None) for item in items):

@@ -306,15 +306,16 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def _open_database(self, repository: RepositoryHandle, key: _DatabaseKey) -> _OpenDatabase:
         """Authorize the caller for a recovery point, and return its database from the cache or the repository.
 
-        A recovery point is a snapshot plus the archived changes up to `key.until`, if that is set.
+        A recovery point is a snapshot plus the archived changes up to `key.until`, if that is set. Clients read it in
+        many calls, so the open database is cached. All callers share the cache, so even a cache hit is authorized.
 
         Raises:
             NotAllowed: the recovery point belongs to another cluster.
         """
-        # Recovery points based on the same snapshot share its page table. Each database still loads its own changes,
-        # under its own size limit, so that heavy writes to one database cannot block the readers of another.
-        sibling = self._find_point_of_same_snapshot(key)
-        manifest = sibling.snapshot if sibling else await repository.find_manifest(key.snapshot_id)
+        # If another recovery point with the same base snapshot is open, reuse its manifest and page table. Its changes
+        # are not shared: each database has its own size limit, so that a busy one cannot block the readers of another.
+        reusable_point = self._find_point_of_same_snapshot(key)
+        manifest = reusable_point.snapshot if reusable_point else await repository.find_manifest(key.snapshot_id)
         _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
@@ -325,7 +326,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 is_pinned=False,
                 max_change_bytes=SERVED_CHANGES_BYTES,
                 only_database=key.name,
-                table=sibling.table if sibling else None,
+                table=reusable_point.table if reusable_point else None,
             )
             return _OpenDatabase(point, point.open_database(key.name))
 

@@ -98,14 +98,15 @@ async def _differs_from_change_log(
 ) -> bool:
     """Return whether the newest archived changes differ from the cluster's change log, as they can after a rollback.
 
-    `tail` holds the position ranges (spans) of the newest change files, and a hash of their changes. The same ranges
-    are streamed from the cluster and hashed for comparison. An archived checkpoint that is missing from the change log
-    also counts as a difference. Positions up to `after` are ignored.
+    A rolled-back cluster reuses log positions for new writes, so comparing positions is not enough. This streams the
+    archived position ranges (`tail.spans`) from the cluster, skipping positions up to `after`, and checks two things:
+
+    * The cluster's data changes must have the same hash as the archived ones (`tail.digest`).
+    * Every archived backup checkpoint must appear in the stream. Checkpoints are events, which are not hashed.
     """
-    # Checkpoints are identified by their log time.
-    unmatched_checkpoints: set[int] = set()
+    unseen_checkpoint_times: set[int] = set()
     for span in tail.spans:
-        unmatched_checkpoints.update(entry.log_time_ms for entry in span.checkpoints if entry.index > after.log_index)
+        unseen_checkpoint_times.update(entry.log_time_ms for entry in span.checkpoints if entry.index > after.log_index)
 
     committed = hashlib.blake2b()
     for span in tail.spans:
@@ -113,7 +114,7 @@ async def _differs_from_change_log(
         async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
             async for response in responses:
                 for change in response.changes:
-                    unmatched_checkpoints.discard(change.event.checkpoint_log_time_ms)
+                    unseen_checkpoint_times.discard(change.event.checkpoint_log_time_ms)
                     if ChangePosition.from_message(change.position) <= span.until and not change.HasField("event"):
                         committed.update(change.SerializeToString(deterministic=True))
                 if ChangePosition.from_message(response.token.position) >= span.until:
@@ -121,15 +122,17 @@ async def _differs_from_change_log(
             else:
                 # The stream closed before it reached the end of the span.
                 raise NoLeader
-    return bool(unmatched_checkpoints) or tail.digest != committed.digest()
+    return bool(unseen_checkpoint_times) or tail.digest != committed.digest()
 
 
 def _read_archive_tail(archive: Archive, end: ArchiveEnd, after: ChangePosition) -> _ArchiveTail:
-    """Find the newest readable change file that is not empty, and hash its changes that follow `after`.
+    """Summarize the newest archived changes, so that the caller can detect a rollback of the cluster.
 
-    The search goes backwards from `end`. The result covers that file and the empty files that follow it. One file is
-    enough, because each change includes its timestamp and the checksums of its record clusters: if it matches the
-    change log, the earlier changes match too.
+    Read the change files backwards from `end`, and stop at the first one that contains changes, or at position `after`.
+    Return the position ranges (spans) of the files read, and a hash of their changes that follow `after`.
+
+    One non-empty file is enough, because each change includes its timestamp and rolling checksums of the records. If
+    it matches the cluster's change log, the earlier changes match too.
     """
     digest = hashlib.blake2b()
     spans: list[ArchiveSpan] = []

@@ -27,15 +27,17 @@ _STATUS_TIMEOUT_S = 2.0
 async def watch_cluster_members(
     client: AsyncClient, addresses: Sequence[str], is_restoring: Callable[[], bool]
 ) -> None:
-    """Poll the member list, and return once a cluster restored or salvaged from this one has taken over `addresses`.
+    """Wait until this cluster is replaced by one that was restored or salvaged from it, so the caller can restart.
 
-    Polling keeps the client's addresses current, since all members may be replaced between two backups. The function
-    does not return while `is_restoring()` is true, because the first nodes of a restore form a cluster before the last
+    While the cluster responds, poll its member list. This also keeps the client's addresses current, since all members
+    may be replaced between two backups. When a poll fails, check which cluster is now running at `addresses`. Return
+    if it descends from this one. If it is unrelated, log an error once and keep waiting.
+
+    Never return while `is_restoring()` is true, because the first nodes of a restore form a cluster before the last
     node has loaded its data.
     """
     member_addresses: set[str] = set()
-    # The last unrelated cluster that was logged, to avoid repeating the error on every poll.
-    refused_id = ""
+    last_logged_id = ""
     while True:
         with contextlib.suppress(QuiesceError, TimeoutError):
             async with asyncio.timeout(MEMBERS_INTERVAL_S):
@@ -45,14 +47,14 @@ async def watch_cluster_members(
 
         # The poll failed, so check whether a different cluster is now running at the configured addresses.
         old_id = client.cluster_id or ""
-        lineage = await _fetch_replacement_lineage(client, old_id, addresses, member_addresses) if old_id else None
-        if lineage is not None and not is_restoring():
-            if lineage.descends_from(old_id):
-                log.warning("the cluster was replaced; restarting", old_id=old_id, new_id=lineage.cluster_id)
+        replacement = await _fetch_replacement_lineage(client, old_id, addresses, member_addresses) if old_id else None
+        if replacement is not None and not is_restoring():
+            if replacement.descends_from(old_id):
+                log.warning("the cluster was replaced; restarting", old_id=old_id, new_id=replacement.cluster_id)
                 return
-            if lineage.cluster_id != refused_id:
-                refused_id = lineage.cluster_id
-                error = WrongCluster(actual=refused_id, expected=old_id)
+            if replacement.cluster_id != last_logged_id:
+                last_logged_id = replacement.cluster_id
+                error = WrongCluster(actual=last_logged_id, expected=old_id)
                 log.error("ignoring an unrelated cluster at the configured addresses", error=error.message())
         await asyncio.sleep(_STATUS_TIMEOUT_S)
 

@@ -185,24 +185,27 @@ class Leadership:
     async def _write_fenced(
         self, write: Callable[[JointUpdate[LeaderLease]], Awaitable[StoredDocument[Value]]]
     ) -> StoredDocument[Value]:
-        """Call `write` with a lease renewal, which it must commit in the same transaction as its own document.
+        """Write a document only if this coordinator still holds the leader lease. Raises CoordinatorNotLeader.
 
-        The renewal acts as a fence: if another coordinator has taken the lease, its version has changed, and the whole
-        transaction fails with CoordinatorNotLeader. Whenever the lease version becomes uncertain, the cached lease
-        document in `_entry` is dropped, so that it is read again before the next write.
+        A local check is not enough, because another coordinator could take the lease before the write arrives. So
+        `write` receives a lease renewal, and must commit it in the same transaction as its document. If the lease has
+        changed hands, the renewal has a stale version and the whole transaction fails.
+
+        `_entry` caches the lease document. It is cleared whenever its version is uncertain. `_try_acquire` then reads
+        and renews the lease, and sets `_entry` again if that succeeds.
         """
         async with self._write_lock:
             self.check_is_leader()
             if self._entry is None:
                 await self._try_acquire()
-            entry = self._entry
+            lease_entry = self._entry
             requested_ms = self._clock_ms()
-            if entry is None:
+            if lease_entry is None:
                 raise self.build_not_leading_error()
 
-            renewed_lease = replace(entry.value, beats=entry.value.beats + 1)
+            renewed_lease = replace(lease_entry.value, beats=lease_entry.value.beats + 1)
             try:
-                written = await write(JointUpdate(self._store, entry, renewed_lease))
+                written = await write(JointUpdate(self._store, lease_entry, renewed_lease))
             except (StaleVersion, UnknownRecord):
                 # Either the lease or the caller's document had a conflict. Read the lease again to find out which.
                 self._entry = None
@@ -220,9 +223,10 @@ class Leadership:
                 self._entry = None
                 raise
 
-            if entry.value is not renewed_lease:
-                # `write` updates `entry` when it receives a response. It did not, so the write was confirmed only by
-                # reading it back, and the new lease version is unknown.
+            # `write` stores the renewal in `lease_entry` when the response arrives. If the response was lost, it only
+            # reads its own document back, so the new lease version is unknown.
+            was_response_lost = lease_entry.value is not renewed_lease
+            if was_response_lost:
                 self._entry = None
             self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
             return written

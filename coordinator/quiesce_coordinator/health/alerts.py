@@ -95,10 +95,9 @@ class AlertTracker:
     ) -> list[Alert]:
         """Record the current conditions, and return the alerts that must be sent now.
 
-        An alert is due when a new condition has lasted for the hold time, when its severity changes, once a day as
-        a reminder, and when it is resolved. Call `mark_sent` after delivering the alerts.
-
-        Each coordinator reports its own inability to read the cluster (`BLINDING_KINDS`), even if a peer already has.
+        A condition must last for a hold time before it fires, so that brief problems alert no one. A firing alert is
+        sent again when its severity changes, once a day as a reminder, and when it is resolved. Call `mark_sent`
+        after delivering the alerts.
 
         Args:
             conditions: all conditions that this coordinator currently sees.
@@ -115,7 +114,9 @@ class AlertTracker:
             alert = self._firing.get(condition.key)
             # A peer's error alert also covers a warning for the same condition.
             is_sent_by_peer = peer_severities.get(condition.key) in (condition.severity, Severity.ERROR)
-            if alert is None and is_sent_by_peer and condition.kind not in BLINDING_KINDS:
+            # Each coordinator reports its own inability to read the cluster, even if a peer has the same problem.
+            is_own_read_failure = condition.kind in BLINDING_KINDS
+            if alert is None and is_sent_by_peer and not is_own_read_failure:
                 # Restart the hold time. Otherwise the alert would fire here if the peer resolved it a moment earlier.
                 sighting.first_ms = now.mono_ms
                 continue

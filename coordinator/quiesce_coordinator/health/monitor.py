@@ -229,16 +229,18 @@ class HealthMonitor(ConditionsServicer):
             fetch_node_state(self._client.admin, addresses, self._client.cluster_id), asyncio.gather(*reads)
         )
 
-        facts = {name: fact for name, fact in zip(readers, results, strict=True) if not isinstance(fact, QuiesceError)}
+        fields = {
+            name: value for name, value in zip(readers, results, strict=True) if not isinstance(value, QuiesceError)
+        }
         read_error = next((error for error in results if isinstance(error, QuiesceError)), None)
         if read_error is not None:
             # Make the next refresh a full one, so that a failed costly reader is retried too.
             self._next_full_refresh_s = -math.inf
-        if "repositories" in facts:
+        if "repositories" in fields:
             # A receipt records that a recovery kit covers a repository. Keep the last known receipts of an unreadable
             # repository, so that an outage does not clear the warning about an outdated kit.
-            _carry_over_kit_receipts(facts["repositories"], self.state.repositories)
-        # OBSERVER stands for this coordinator.
+            _carry_over_kit_receipts(fields["repositories"], self.state.repositories)
+        # Give the registry this coordinator's own clock skew, which is listed under the key OBSERVER.
         self.registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
 
         cluster_error = node_state.cluster_error
@@ -258,12 +260,12 @@ class HealthMonitor(ConditionsServicer):
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
             replication=replication,
-            diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups), node_state.statuses.values()),
+            diverged_nodes=find_diverged_nodes(fields.get("backups", self.state.backups), node_state.statuses.values()),
             coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,
             unreadable_policies=self._policies.unreadable,
-            **facts,
+            **fields,
         )
 
     async def _read_repositories(self) -> list[RepositoryStatus]:

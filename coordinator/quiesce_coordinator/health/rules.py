@@ -200,11 +200,15 @@ def _check_unavailable_node(state: HealthState, node: int, address: str, error: 
 
 
 def _find_slow_disk(status: NodeStatus, *, is_silent: bool) -> Condition | None:
-    """Return a condition if the node's disk is slow or hung. `is_silent` means that the leader gets no responses."""
+    """Return an error condition if the node's disk is hung, a warning if it is slow, and otherwise None.
+
+    `is_silent` means that the node answers status calls, but not the Raft leader. The cause may be the network or the
+    disk, because a node cannot respond to the leader during a disk write. The disk is blamed for the silence only if
+    a write takes at least `_SILENCING_WRITE_MS`.
+    """
     node = status.node_id
     disk = status.disk_latency
-    # A node cannot respond to the leader during a disk write, so a write of _SILENCING_WRITE_MS explains its silence.
-    # If the disk is not known to be slow in general, such a write is treated as hung.
+    # A long write is expected on a disk that is known to be slow. On any other disk, it is treated as a hang.
     is_blocked_by_write = is_silent and disk.pending_ms >= _SILENCING_WRITE_MS
     if disk.hanging or (is_blocked_by_write and not disk.slow):
         return Condition(
@@ -254,15 +258,19 @@ def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condit
 
 
 def _check_serving(status: NodeStatus) -> Iterator[Condition]:
-    """Yield a condition if the node is out of service, unless it is a normal backup drain or a brief catch-up."""
+    """Yield a warning if a running node is not serving clients, unless that is routine.
+
+    Two cases are routine until they exceed a time limit: a soft drain, which backups use (the node fails health checks
+    but still answers calls), and catching up after a change of serving state. A hard drain is reported immediately.
+    """
     if status.serving == SERVING_STATE_SERVING:
         return
     node = status.node_id
     drain_lease = status.lease
-    if drain_lease.node_id == node and not drain_lease.keep_serving:
-        # Backups routinely use soft drains, in which the node fails health checks but still answers calls. Report
-        # such a drain only if it lasts unusually long.
-        if not drain_lease.soft or status.log_time_ms - drain_lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
+    is_drained = drain_lease.node_id == node and not drain_lease.keep_serving
+    if is_drained:
+        drained_for_ms = status.log_time_ms - drain_lease.acquired_ms
+        if not drain_lease.soft or drained_for_ms > _MAX_BACKUP_DRAIN_MS:
             yield Condition(
                 Kind.NODE_NOT_SERVING,
                 str(node),
@@ -749,17 +757,19 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
     name = policy.spec.name
     schedule = policy.get_schedule(RunKind.BACKUP)
     for repository in policy.spec.copy_to:
-        copies = policy.get_copy_state(repository)
-        result = results.get_copy_result(policy, repository)
-        # Measure from the first backup that was due after the last copy, so that later backups do not reset the delay.
-        next_due_ms = schedule.find_next_ms(copies.last_success_ms or policy.backups.since_ms)
-        behind_ms = now_ms - min(policy.backups.last_success_ms, next_due_ms)
+        copy_state = policy.get_copy_state(repository)
+        copy_result = results.get_copy_result(policy, repository)
+        # Estimate when the oldest uncopied snapshot was made: at the first scheduled backup after the last copy, or
+        # at the last backup if that was earlier. Using only the last backup would reset the delay after every backup.
+        next_due_ms = schedule.find_next_ms(copy_state.last_success_ms or policy.backups.since_ms)
+        uncopied_since_ms = min(policy.backups.last_success_ms, next_due_ms)
+        behind_ms = now_ms - uncopied_since_ms
         is_late = policy.is_copy_behind(repository) and behind_ms > _MAX_COPY_DELAY_MS
-        if not (result.failures or result.is_waiting or is_late):
+        if not (copy_result.failures or copy_result.is_waiting or is_late):
             continue
 
         # A failure is only a warning until the schedule's retry attempts are used up.
-        severity = _ERROR if result.failures > schedule.retry.attempts else _WARNING
+        severity = _ERROR if copy_result.failures > schedule.retry.attempts else _WARNING
         if policy.spec.continuous_ms and not policy.is_copy_behind(repository):
             # The newest snapshot is already there, so the problem concerns the archived changes.
             summary = f"The newest changes of policy {name} have not been copied to repository {repository}."
@@ -772,7 +782,7 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
             summary,
             "Fix the cause. The copy is retried automatically, and also after each backup.",
             command=format_run_command(policy),
-            detail=result.error,
+            detail=copy_result.error,
         )
 
 
@@ -848,6 +858,8 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
             yield from _check_waiting_backup(state, status)
             continue
         error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
+        # The cluster records a repository's id on first use.
+        was_used_before = bool(status.expected.id)
         if _is_unused_by_standby(state, status):
             yield Condition(
                 Kind.REPOSITORY_UNUSABLE,
@@ -860,8 +872,7 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
         elif isinstance(error, RepositoryStalled):
             summary = f"Repository {status.name} is not responding."
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
-        elif not isinstance(error, RepositoryMissing) or status.expected.id:
-            # An expected id means that the cluster has used the repository before, so it should exist.
+        elif not isinstance(error, RepositoryMissing) or was_used_before:
             summary = f"Repository {status.name} cannot be used."
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
         elif status.expected.encrypted:

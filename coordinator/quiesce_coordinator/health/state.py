@@ -148,8 +148,11 @@ class HealthState:
 def build_archive_status(state: HealthState) -> ArchiveStatus | None:
     """Return the recovery window and the archive lag of the policy with continuous backup.
 
-    The result describes the policy's first repository, and its `copies` field describes the copy targets. A lag of 0
-    means that the repository contains every change. Returns None on a standby, or if continuous backup is off.
+    The result describes the policy's first repository, and its `copies` field describes the copy targets. Returns None
+    on a standby, or if continuous backup is off.
+
+    The lag shows how much recent work a restore would lose. It is 0 if the repository contains the cluster's last
+    change, however old that is. Otherwise, it is the time since the repository was last known to be up to date.
     """
     if state.is_standby:
         return None
@@ -164,15 +167,17 @@ def build_archive_status(state: HealthState) -> ArchiveStatus | None:
         status = ArchiveStatus() if window is None else ArchiveStatus.FromString(window.status)
         status.policy = policy.spec.name
         status.repository = name
-        is_complete = last_change is not None and last_change <= ChangePosition.from_message(status.archived)
+        has_last_change = last_change is not None and last_change <= ChangePosition.from_message(status.archived)
         # A diverged archive contains changes that the cluster does not, so its position does not prove completeness.
-        if state.archive is not None and (state.diverged_archive or not is_complete):
+        if state.archive is not None and (state.diverged_archive or not has_last_change):
             # At least 1, because 0 would mean that no change is missing.
             status.lag_ms = max(state.archive.compute_delay_ms(state.now_ms), 1)
-            if index > 0:
-                # A copy can be further behind than the archiver, so measure from when it was last up to date.
-                ends_ms = (period.end_ms for period in status.periods if not period.gap)
-                complete_ms = max(state.archive.since_ms, state.copies_complete_ms.get(name, 0), *ends_ms)
+            is_copy_target = index > 0
+            if is_copy_target:
+                # A copy can be further behind than the archiver. Measure from the latest of: when archiving began,
+                # when the copy was last complete, and the end of its restorable periods.
+                period_ends_ms = (period.end_ms for period in status.periods if not period.gap)
+                complete_ms = max(state.archive.since_ms, state.copies_complete_ms.get(name, 0), *period_ends_ms)
                 status.lag_ms = max(status.lag_ms, state.now_ms - complete_ms)
         statuses.append(status)
 

@@ -154,19 +154,23 @@ class Webhook:
         return True
 
     async def _sync_logs(self, store: DocumentStore[AlertLog], ended_keys: Collection[ConditionKey]) -> None:
-        """Read the peers' alert logs, adopt the alerts of stopped coordinators, and write this coordinator's log.
+        """Exchange firing alerts with the other coordinators, so that only one of them reports each alert.
 
-        The alerts in `ended_keys` are left out. An empty log is deleted.
+        Each coordinator keeps rewriting a document in the cluster (its log) that lists its firing alerts. The steps:
+
+        1. Save the peers' alerts in `_peer_alerts`, so that they are not sent again from here.
+        2. Adopt the alerts of peers that stopped writing their logs, so that those alerts are still resolved later.
+        3. Write our own log without the resolved alerts in `ended_keys`, or delete it if it is empty.
         """
-        entries = {entry.value.coordinator: entry for entry in await store.load_all()}
-        own_entry = entries.pop(self._coordinator, None)
+        peer_entries = {entry.value.coordinator: entry for entry in await store.load_all()}
+        own_entry = peer_entries.pop(self._coordinator, None)
         if own_entry is not None and not self._has_loaded_own_log:
             # Recover the alerts that were firing before this coordinator restarted.
             self._tracker.adopt_alerts(own_entry.value.alerts)
         self._has_loaded_own_log = True
 
-        self._peer_alerts = [alert for entry in entries.values() for alert in entry.value.alerts]
-        for entry in self._find_orphaned_logs(list(entries.values())):
+        self._peer_alerts = [alert for entry in peer_entries.values() for alert in entry.value.alerts]
+        for entry in self._find_orphaned_logs(list(peer_entries.values())):
             # The removal succeeds for only one coordinator, so only one adopts the alerts.
             await store.remove(entry)
             self._tracker.adopt_alerts(entry.value.alerts)

@@ -207,9 +207,11 @@ class JobRunner:
         await self.commit()
 
     async def _write_saved_states(self) -> None:
-        """Keep writing the latest saved state to the cluster, until the job's final state is stored.
+        """Store the job's state in the cluster in the background, until its final state is stored.
 
-        Each write is delayed briefly to batch changes, unless `_write_now` is set.
+        `_save_soon` puts a copy of the job in `_saved_job` and sets `_write_pending`. This loop then pauses briefly to
+        batch changes, and writes the latest copy, which also updates `document`. A caller that needs the state to be
+        durable (`commit`) sets `_write_now` to skip the pause, and waits for `_written`.
 
         Raises:
             JobTakenOver: another coordinator modified the stored job.
@@ -231,8 +233,9 @@ class JobRunner:
                 await asyncio.sleep(_WRITE_RETRY_S)
                 continue
 
-            # If a newer state was saved during the write, `commit` must keep waiting for the next write.
-            if job is self._saved_job:
+            # If the job changed during the write, `commit` must keep waiting for the next write.
+            is_latest_state_stored = job is self._saved_job
+            if is_latest_state_stored:
                 self._write_pending.clear()
                 self._write_now.clear()
                 self._written.set()

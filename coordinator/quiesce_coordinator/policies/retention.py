@@ -83,8 +83,15 @@ def plan_retention(
 ) -> list[RetentionDecision]:
     """Decide whether to keep each snapshot of one policy in one repository. Return the decisions newest first.
 
-    The function collects the reasons to keep each snapshot: pins, retention rules, the guaranteed minimum, and the
-    recovery window. Damaged and future-dated snapshots are always kept, but do not count towards any rule.
+    A snapshot is kept if there is any reason to keep it. The reasons are collected in four steps:
+
+    1. Pins, damage and timestamps in the future. Damaged and future-dated snapshots skip the remaining steps, so that
+       they cannot displace a good snapshot.
+    2. The retention rules (such as "7 daily") and the guaranteed minimum, with the snapshots ordered by time.
+    3. The same rules in Raft log order, so that a wrong clock cannot cause the most recent data to be deleted.
+    4. The recovery window, which needs snapshots as starting points for point-in-time restores.
+
+    A snapshot with none of these reasons is still kept for a limited time if it is waiting to be copied.
 
     Args:
         snapshots: all snapshots, in any order.
@@ -115,7 +122,6 @@ def plan_retention(
         reasons[snapshot_id] += matched_rules
     _keep_minimum(usable, spec.retention, reasons)
 
-    # If a clock was ever wrong, log order differs from time order. Also keep what the rules select in log order.
     in_log_order = sorted(usable, key=lambda snapshot: snapshot.log_index, reverse=True)
     for snapshot_id, matched_rules in _apply_rules(in_log_order, spec, now_ms).items():
         if not reasons[snapshot_id]:

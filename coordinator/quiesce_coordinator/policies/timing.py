@@ -127,11 +127,14 @@ class Cron:
                 best_ms = due_times[-1]
 
     def find_previous_ms(self, unix_ms: int) -> int:
-        """Return the last due time that is not later than `unix_ms`.
+        """Return the last time at or before `unix_ms` at which the cron expression was due.
 
-        The search visits the matching wall times in descending order. In the hour that repeats when DST ends, this is
-        not chronological order: the second 02:15 is more recent than the first 02:45. A first occurrence is therefore
-        only a candidate (`best_ms`) until no earlier wall time can follow it.
+        The search walks backwards through the matching wall times, and normally returns the first one in the past.
+
+        The exception is the hour that repeats when DST ends. Suppose that runs are due at :15 and :45, and it is 02:20
+        for the second time. The search first finds 02:45, which has occurred only once, and keeps it as a candidate.
+        It then finds 02:15, whose second occurrence is more recent, and returns that. At the second 02:10, it would
+        find nothing more recent, and return the candidate.
         """
         zone = ZoneInfo(self.zone)
         start = to_wall_time(unix_ms, zone)
@@ -141,19 +144,19 @@ class Cron:
         start = start.replace(second=0, microsecond=0) + _MINUTE
         wall_times = CronSim(self.fields, start, reverse=True)
 
-        best_ms: int | None = None
+        candidate_ms: int | None = None
         while True:
             # A wall time is normally due once, but DST can skip it (no due times) or repeat it (two, ascending).
             due_times = self._resolve_due_times(next(wall_times), zone)
-            if best_ms is not None and (not due_times or due_times[-1] < best_ms):
-                return best_ms
+            if candidate_ms is not None and (not due_times or due_times[-1] < candidate_ms):
+                return candidate_ms
             if not due_times or due_times[0] > unix_ms:
                 continue
             if due_times[-1] <= unix_ms:
                 return due_times[-1]
             # Only the first occurrence is already in the past.
-            if best_ms is None or due_times[0] > best_ms:
-                best_ms = due_times[0]
+            if candidate_ms is None or due_times[0] > candidate_ms:
+                candidate_ms = due_times[0]
 
     @property
     def fields(self) -> str:

@@ -245,45 +245,52 @@ class LineageChecker:
         return is_own and (await self._read_own_log([manifest])).lacks_snapshot(manifest)
 
     async def confirm_new_lineage(self, repository: RepositoryHandle, *, dry_run: bool) -> tuple[list[Manifest], bool]:
-        """Record that an operator accepts the repository's conflicting snapshots, so that backups can continue.
+        """Let backups continue after an operator accepts that a repository holds data that this cluster does not have.
 
-        Other clusters are marked as unrelated. If this cluster was rolled back, its conflicting snapshots are marked
-        as abandoned and it starts a new timeline: a separate archive, so that the two histories never mix. The
-        decisions are stored in the cluster, and the repository itself is never modified.
+        This is part of `quiesce snapshots accept-loss`. Until then, such data blocks backups, so that new snapshots
+        cannot displace it. There are two cases:
+
+        * Another cluster made the snapshots. It is marked as unrelated, so that its snapshots no longer conflict.
+        * This cluster was rolled back, and lost writes that its snapshots or its archive contain. Those snapshots are
+          marked as abandoned, and a new timeline (a separate archive) starts, so that the two histories never mix.
+
+        The decision is stored in the cluster, unless `dry_run` is set. The repository is never modified.
 
         Returns:
-            The accepted snapshots, and whether an archive had diverged.
+            The accepted snapshots, and whether an archive contained changes that the cluster has lost.
         """
-        # If the archive has diverged, `check_archive` records that in the cluster before it raises. Only the record is
-        # needed here, so that the decisions loaded below include it.
+        # Called for its side effect: before raising, it stores the divergence, which `load_decisions` reads below.
         with contextlib.suppress(ArchiveDiverged):
             await self.check_archive(repository)
         lineage, conflicts = await self._find_repository_conflicts(repository)
         window = await repository.run(compute_window)
-        known = await self.load_decisions()
-        # Also accept the snapshots of related clusters that ran in parallel with this one.
-        conflicts += await repository.run_blocking(lambda: known.list_unaccepted_snapshots(window, lineage))
+        old_decisions = await self.load_decisions()
+        # Also accept snapshots of related clusters that ran in parallel with this one. These only cause a warning.
+        rivals = await repository.run_blocking(lambda: old_decisions.list_unaccepted_snapshots(window, lineage))
+        conflicts += rivals
 
-        unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
-        abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
-        old_timeline_id = known.get_timeline_id(lineage.cluster_id)
+        other_cluster_ids = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
+        abandoned_ids = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
+        old_timeline_id = old_decisions.get_timeline_id(lineage.cluster_id)
+        has_archive_diverged = old_timeline_id in old_decisions.diverged
 
         def add_confirmation(decisions: LineageDecisions) -> LineageDecisions:
-            was_rolled_back = bool(abandoned) or old_timeline_id in decisions.diverged
+            """Return the updated decisions. After a write conflict, this is called again with the latest ones."""
+            was_rolled_back = bool(abandoned_ids) or old_timeline_id in decisions.diverged
             if was_rolled_back:
-                stored_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
-                timeline_id = generate_timeline_id(lineage.cluster_id)
-                earlier_ids = decisions.earlier_timelines | {old_timeline_id, *stored_ids}
-                decisions = replace(decisions, timeline=timeline_id, earlier_timelines=earlier_ids, diverged={})
+                repository_timeline_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
+                new_timeline_id = generate_timeline_id(lineage.cluster_id)
+                earlier_ids = decisions.earlier_timelines | {old_timeline_id, *repository_timeline_ids}
+                decisions = replace(decisions, timeline=new_timeline_id, earlier_timelines=earlier_ids, diverged={})
             return replace(
                 decisions,
-                unrelated_clusters=decisions.unrelated_clusters | unrelated,
-                abandoned_snapshots=decisions.abandoned_snapshots | abandoned,
+                unrelated_clusters=decisions.unrelated_clusters | other_cluster_ids,
+                abandoned_snapshots=decisions.abandoned_snapshots | abandoned_ids,
             )
 
         if not dry_run:
             await self._update_decisions(add_confirmation)
-        return conflicts, old_timeline_id in known.diverged
+        return conflicts, has_archive_diverged
 
     async def accept_window_loss(self, location: str) -> None:
         """Accept all losses in a repository's recovery window up to now, so that they no longer raise an alarm."""

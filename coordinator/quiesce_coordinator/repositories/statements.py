@@ -64,8 +64,9 @@ class StatementSearch:
     ) -> tuple[Manifest, ResolvedTarget | None]:
         """Resolve a request to a base snapshot and, if it specifies `at`, a recovery target after that snapshot.
 
-        This wraps `targets.find_point`. If the target is outside the recovery window but may simply not be archived
-        yet, wait for the archiver and try once more. If waiting does not help, the original error is raised.
+        The archive lags behind the cluster, so a recent target such as "five seconds ago" can be outside the recovery
+        window at first. In that case, wait for the archiver and search once more. If archiving is off, stuck or has
+        diverged, raise the error of the first search.
         """
         snapshot_id = request.snapshot_id or LATEST
         target = request.at
@@ -143,6 +144,9 @@ class StatementSearch:
 
         The request receives the statements, their database and the recovery point just before them.
 
+        A statement can write in several batches, and undoing only some of them would leave the rest in place. So this
+        first waits for the archive to catch up, and refuses a statement that is still writing.
+
         Raises:
             ArchiveBehind: part of a statement, or later writes, may not be archived yet.
             PromotionNotArchived: the cluster was modified after its promotion, and its policy is still paused.
@@ -161,14 +165,14 @@ class StatementSearch:
             return
 
         now_ms = (await self._wait_for_archive(repository, timeline_id)).time_ms
-        total = await self._find_statements(repository, timeline_id, request)
-        if now_ms - total.last_ms < _QUIET_S * 1000:
+        statements_summary = await self._find_statements(repository, timeline_id, request)
+        if now_ms - statements_summary.last_ms < _QUIET_S * 1000:
             # The last write is very recent. Search again after a pause to see whether the statement is still running.
-            last_write = ChangePosition.from_message(total.last)
+            last_write = ChangePosition.from_message(statements_summary.last)
             await asyncio.sleep(_QUIET_S)
             await self._wait_for_archive(repository, timeline_id)
-            total = await self._find_statements(repository, timeline_id, request)
-            if ChangePosition.from_message(total.last) != last_write:
+            statements_summary = await self._find_statements(repository, timeline_id, request)
+            if ChangePosition.from_message(statements_summary.last) != last_write:
                 raise reasons.statement_running(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:

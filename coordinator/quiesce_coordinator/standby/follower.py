@@ -72,8 +72,12 @@ FOLLOWER = ChildProgram(
 async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> None:
     """Apply the primary's change files to the standby, one after another. This is the child process's entry point.
 
-    Every step and every wait is reported to the parent. If `task.until` is set, return at that position or at the end
-    of the archive. Otherwise, keep polling for new files. Also return if a request does not advance the cursor.
+    The standby stores a cursor: the position it has reached, and the digest of the last file it completed. The outer
+    loop reads the file after the cursor, and the inner loop sends its changes to the standby. Each step is reported to
+    the parent, and so is each wait for the repository, so that a waiting process does not appear to be hung.
+
+    If `task.until` is set, return at that position or at the end of the archive. Otherwise, keep polling for new files.
+    In both cases, return if the standby does not advance its cursor after a request.
     """
     address = resolve_shared_repository(task.repository)
     location = strip_profile(address)
@@ -102,9 +106,9 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
             requests = FileRequests(archive, file)
             previous_digest = cursor.file_digest
             while cursor.file_digest == previous_digest:
-                before = cursor
+                previous_cursor = cursor
                 cursor = await send_in_parts(client.admin, requests.build_next(cursor))
-                if cursor == before:
+                if cursor == previous_cursor:
                     return
                 parent.report(FollowerReport(has_succeeded=True))
 

@@ -257,10 +257,11 @@ class StandbyService(StandbyServicer):
             )
 
     async def _prepare_switchover(self, replication: Replication, token: WatchToken, wait_ms: int) -> None:
-        """Wait until the standby has applied the demotion at `token`, then write the promotion marker.
+        """Catch up with the demoted primary, and secure the exclusive right to replace it in a planned switchover.
 
-        A promotion and a cancellation of the demotion both try to create the same marker, and the first one wins.
-        A cancellation's marker has an empty successor id. A staging standby only validates the token.
+        `token` is the position at which the primary was demoted and stopped accepting writes. Since then, an operator
+        may have cancelled the demotion or promoted another standby. Promoting this one would then create two primaries,
+        so the shared repository decides who was first.
 
         Raises:
             StandbyNotReady: the standby did not catch up within `wait_ms`.
@@ -273,24 +274,32 @@ class StandbyService(StandbyServicer):
         def claim_demotion(repository: Repository) -> None:
             """Register this standby in the repository as the demoted primary's only successor, or raise an error.
 
-            The first marker written for a demotion wins, and `markers.put` returns the winner. An empty successor id
-            means that the demotion was cancelled. A staging standby only rehearses, so it writes no marker.
+            This prevents two primaries. After validating the token, the standby must win two races. Each is for an
+            object that can be created only once, and each write returns the winner:
+
+            1. The marker for this demotion. Other standbys compete for it, and so does a cancellation of the demotion,
+               which writes an empty successor id.
+            2. The succession claim. A forced failover writes this first and its marker last, so race 1 can miss it.
+
+            A staging standby only rehearses the promotion, so it writes nothing.
             """
             archive = Archive(repository, source.timeline_id)
-            number = archive.find_files(token.position.previous(), token.position).start
-            if token.position not in archive.read_file_header(number).demotions:
+            demotion_file_number = archive.find_files(token.position.previous(), token.position).start
+            if token.position not in archive.read_file_header(demotion_file_number).demotions:
                 detail = f"the primary was not demoted at {token}. Run `quiesce standby demote` again to get the token"
                 raise reasons.role_change_refused(detail=detail)
             if source.staging:
                 return
 
             markers = PromotionMarkers(repository, source.cluster_id)
-            successor_id = min(markers.list_successors() - {own_id}, default="")
+            other_successor_ids = markers.list_successors() - {own_id}
+            successor_id = min(other_successor_ids, default="")
             # Writes after the demotion prove that it was cancelled, even if the cancellation marker is missing.
             if not successor_id and not archive.has_data_changes(token.position):
-                marker = sign_marker(source.cluster_id, own_id, takeover)
+                marker = sign_marker(source.cluster_id, own_id, takeover_point)
                 successor_id = markers.put(marker, token.position).successor_id
-            if not successor_id:
+            is_demotion_cancelled = not successor_id
+            if is_demotion_cancelled:
                 detail = (
                     "the demotion was cancelled. Make sure that `quiesce standby demote --cancel` has completed, "
                     "then demote the primary again"
@@ -298,14 +307,12 @@ class StandbyService(StandbyServicer):
                 raise reasons.role_change_refused(detail=detail)
 
             if successor_id == own_id:
-                # Winning the marker is not enough, because a standby in a forced failover writes its marker only at
-                # the end. It claims the succession first, so compete for that claim too.
                 successor_id = markers.claim_succession(own_id)
             if successor_id != own_id:
                 raise reasons.standby_was_promoted(cluster_id=successor_id)
 
         await self._wait_for_catch_up(token.position, wait_ms)
-        takeover = build_takeover(await self._admin.get_replication())
+        takeover_point = build_takeover(await self._admin.get_replication())
         await self._repositories.get(source.repository).run(claim_demotion)
 
     async def _wait_for_catch_up(self, position: ChangePosition, wait_ms: int) -> None:

@@ -259,7 +259,8 @@ class Archiver:
         def append_changes() -> ArchiveEnd:
             # If the repository was wiped or unmounted, the upload would succeed but no restore could use it. Fail
             # instead. The next archiver reopens the repository, and continues after the lost file.
-            if self._progress is not None and not archive.has_file(end.number):
+            has_written_before = self._progress is not None
+            if has_written_before and not archive.has_file(end.number):
                 raise archive.repository.build_damage_error(archive.format_name(end.number), "it is missing")
             hit_failpoint("archive.append.before")
             return archive.append(end, batch.changes, batch.until, batch.time_ms)

@@ -124,9 +124,14 @@ class Copier:
     def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
         """Yield work items that copy snapshots and change files, for each target of each active policy.
 
-        An item runs immediately when its `inputs` change. They include the last snapshot id, so an operator can end
-        the backoff after a repair by running a backup. Change files are also copied periodically, and a failing
-        copy of them is retried every `probe_ms` regardless of the backoff.
+        The work queue runs an item immediately when its `inputs` differ from the previous plan. The values are only
+        compared, so each tuple below is a list of triggers:
+
+        * Snapshots are copied after a new backup, or when the target repository was replaced.
+        * Change files are copied after a new backup, a snapshot copy, a new timeline, or a switchover's request to
+          expedite the copy. They are also copied every `period_ms`, and retried every `probe_ms` despite any backoff.
+
+        Since a backup triggers both, an operator can end the backoff after a repair by running one.
         """
         for policy in policies:
             if policy.paused:
@@ -184,6 +189,10 @@ class Copier:
     async def _copy_missing_snapshots(self, policy: BackupPolicy, repository: str) -> tuple[CopyState, int]:
         """Validate the target `repository`, then copy the policy's missing snapshots (newest first) and the pins.
 
+        The policy's copy state records the log index up to which snapshots were copied (`index`). Those snapshots are
+        not copied again, even if retention has deleted them from the target. The index therefore advances only if no
+        snapshot failed.
+
         Returns:
             The policy's new copy state for this target, and the number of snapshots copied.
 
@@ -203,18 +212,21 @@ class Copier:
             state = CopyState(repository)
         await context.lineage_checker.check_lineage_conflicts(target)
 
-        # Skip snapshots adopted from other clusters, because their log indexes refer to a different log.
+        # `owner` selects the policy's snapshots. Clearing `handed_over` excludes any adopted from other clusters,
+        # because their log indexes refer to a different log.
         decisions = msgspec.structs.replace(await context.lineage_checker.load_decisions(), handed_over={})
         owner = SnapshotOwner(context.client.cluster_id or "", policy.spec, decisions)
         errors = dict[str, QuiesceError]()
-        log_indexes = dict[str, int]()
+        log_index_cache = dict[str, int]()
 
         def copy_next_snapshot(original: Repository, copy: Repository) -> _CopyStep:
-            """Copy one missing snapshot and return its id. Failed snapshots are recorded in `errors` and skipped.
+            """Copy the newest snapshot that `copy` still needs from `original`, and return its id.
 
-            If none is left, copy the pins, and return the log index up to which snapshots are now copied.
+            The caller repeats this until the result has no id. That last call copies the pins, and returns the log
+            index up to which snapshots are now copied. A snapshot that fails is recorded in `errors` for the caller
+            to raise, and later calls skip it, so that it does not block the others.
             """
-            for snapshot_id in find_uncopied_snapshots(original, copy, owner, state.index, log_indexes):
+            for snapshot_id in find_uncopied_snapshots(original, copy, owner, state.index, log_index_cache):
                 if snapshot_id in errors:
                     continue
                 try:
@@ -273,7 +285,9 @@ class Copier:
     async def _copy_changes(self, policy: BackupPolicy, repository: str, inputs: object) -> None:
         """Copy the policy's new change files to the target `repository`, unless it is known to be up to date.
 
-        `inputs` is an opaque value that is only compared with the last copy's. A difference forces a new copy.
+        `inputs` holds the work item's triggers, such as the last snapshot id. Each success is remembered with its
+        `inputs` and the position it reached, so that later calls can skip the repository requests if nothing changed.
+
         If the two archives have diverged, that is recorded in the cluster, which blocks further backups.
         """
         if not await self._needs_change_copy(policy, repository, inputs):

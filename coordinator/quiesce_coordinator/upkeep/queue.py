@@ -302,10 +302,13 @@ class WorkQueue:
         self._tasks[key].add_done_callback(start_next)
 
     async def _run_item(self, entry: _QueueEntry) -> None:
-        """Run an item once, choose the pause before its next run, and record the result.
+        """Run a background work item once, set the pause before its next run, and record the outcome.
 
-        A postponed attempt leaves the previous result unchanged. A failed probe, which is an extra attempt during
-        the backoff, updates the error message but not the failure count.
+        * Success: wait for the item's regular period, and clear its failures.
+        * Failure: back off, and increase the failure count, which determines when an outage becomes an error.
+        * Failed probe: update only the error message. Work that must resume quickly is also tried every `probe_ms`
+          during its backoff, and counting these probes would turn an outage into an error too early.
+        * Postponed: try again soon, and keep the previous result.
         """
         item = entry.item
         failure = await self._attempt_item(entry)
@@ -324,7 +327,7 @@ class WorkQueue:
             self._failed[item.key] = self._failed[item.key]._replace(error=error, reason=reason)
             return
 
-        entry.counted_ms = entry.ended_ms
+        entry.counted_ms = entry.ended_ms  # `_is_probe` measures the backoff from here
         had_failed = item.key in self._failed
         self.record_result(item.key, error, reason)
         # If this fails, the next planning round stores the result.

@@ -249,11 +249,15 @@ class RepositoryMonitor:
                 watch.next_refresh_s = began_s + (time.monotonic() - began_s) / _MAX_REFRESH_SHARE
 
     async def _check_window(self, watch: _Watch, entry: StoredDocument[RepositoryInventory] | None) -> None:
-        """Scan a repository, store its snapshot inventory and recovery window, and start any follow-up work.
+        """Check what a repository can still restore (its recovery window), so that a loss is noticed early.
 
-        The follow-up work is a new backup if the latest state cannot be restored, and the next step of the scrub,
-        which gradually reads all objects to detect damage. `watch` is the repository's in-memory state. `entry` is
-        the inventory that the previous check stored, if any.
+        1. Scan it in a thread, and compare its snapshots with `entry`, the inventory from the previous check.
+        2. Store the new inventory in the cluster. With continuous backup, also assess and store the window, using
+           the `requirement`: the period that the policy expects to be restorable.
+        3. Start a backup if the latest state cannot be restored.
+        4. Request the next step of the scrub, which gradually reads all objects to detect damage.
+
+        This also updates `watch`, the state that is kept in memory between checks of this repository.
         """
         # Read the policies before the repository, so that a snapshot published in between does not appear lost.
         all_policies = await self._context.policies.load_policies()
@@ -267,6 +271,7 @@ class RepositoryMonitor:
             window.get_timeline(history.timeline_id)
             # An outline (the ranges and gaps of an archive) loads lazily. Load it here, off the event loop.
             outlines = [timeline.outline for timeline in window.timelines.values()] if policies else []
+            # The larger the archive, the longer the pause between checks.
             watch.groups = sum(len(outline.numbers) for outline in outlines) / GROUP_FILES
             inventory = self._build_inventory(watch, entry, window, policies, history)
 
@@ -453,12 +458,14 @@ class RepositoryMonitor:
                 hit_failpoint("archive.backup")
 
     async def _heal_and_scrub(self, watch: _Watch) -> None:
-        """Scrub the next portion of a repository, and copy any lost objects again from its source repositories.
+        """Look for damage in the next portion of a repository (scrub), and repair known losses if it is a copy (heal).
 
-        Scrubbing reads objects to detect damage. Each object is scheduled at a fixed time in the scrub period, so a
-        portion is a time interval. This consumes the results of the preceding repository check, and is postponed if
-        there are none. It can take minutes. If the scrub's findings changed or something was repaired, it requests a
-        new check to update the status.
+        Each object is due to be read at a fixed time in the scrub period, so a portion is a time interval. Repairs
+        come from `sources`, the repositories that this one is copied from.
+
+        This can take minutes, and runs separately from the periodic repository check. Each check leaves its results
+        in `watch.scrub_input` for one run of this method, which is postponed if there are none. If the scrub's
+        findings changed or something was repaired, a new check is requested to update the status.
         """
         if watch.scrub_input is None:
             raise WorkPostponed
@@ -469,26 +476,26 @@ class RepositoryMonitor:
         needs_repair = has_lost_files or inventory.damaged or inventory.missing
         interval = self._choose_scrub_interval(inventory.scrubbed_ms)
 
-        has_changed = False
+        needs_new_check = False
         with stop_on_exit() as check_stopped:
             try:
                 if interval is not None:
                     since_ms, until_ms = interval
                     scrub = partial(scrub_repository, window, since_ms, until_ms, self._scrub_period_ms, check_stopped)
-                    has_changed = await repository.run_blocking(scrub)
+                    needs_new_check = await repository.run_blocking(scrub)
                     watch.scrubbed_ms = until_ms
                 if not needs_repair:
                     return
                 for source in sources:
-                    original = await source.run(lambda opened: opened)
-                    heal = partial(heal_copy, original, window, inventory.missing, check_stopped, self._throttle)
-                    if count := await repository.run_blocking(heal, source=source):
+                    opened_source = await source.run(lambda opened: opened)
+                    heal = partial(heal_copy, opened_source, window, inventory.missing, check_stopped, self._throttle)
+                    if repairs := await repository.run_blocking(heal, source=source):
                         log.warning(
-                            "repaired a copy that had missing objects", repository=watch.location, repairs=count
+                            "repaired a copy that had missing objects", repository=watch.location, repairs=repairs
                         )
-                        has_changed = True
+                        needs_new_check = True
             finally:
-                if has_changed:
+                if needs_new_check:
                     self._queue.request(WorkKind.CHECK, watch.location)
 
     def _choose_scrub_interval(self, scrubbed_ms: int) -> tuple[int, int] | None:

@@ -78,31 +78,32 @@ class WindowRequirement(NamedTuple):
 
 
 def assess_window(previous: WindowState, timeline: Timeline, requirement: WindowRequirement) -> WindowState:
-    """Compare a timeline's recovery window with the previous assessment, and report any period that was lost.
+    """Detect whether a period that used to be restorable was lost, and return the new state of the recovery window.
 
-    The "current ranges" are the part of the window that is restorable without a break up to the end of the archive.
-    The baseline is where they started when the window was last healthy. It follows their start as long as nothing
-    required is lost, so a baseline that stays behind indicates a loss.
+    `current_ranges` are restorable without a break up to the end of the archive. The baseline (stored as
+    `promised_start`) is where they started when the window was last healthy. It follows their start unless that
+    would give up a required period. For example, if 7 days are required and yesterday's change file disappears,
+    the start jumps to today's snapshot, but the baseline stays a week back and reveals the loss.
 
     The result has a `gap` if changes are missing from the archive, or a `loss` if a period cannot be restored for
-    another reason, such as a clock error. It stores the baseline as `promised_start`.
+    another reason, such as a clock error.
     """
     current_ranges = _list_current_ranges(timeline)
-    start = None
+    current_start = None
     if current_ranges:
-        start = WindowMark(current_ranges[0].start.log_index, current_ranges[0].start_ms)
+        current_start = WindowMark(current_ranges[0].start.log_index, current_ranges[0].start_ms)
 
-    # Restarting continuous backup discards the baseline.
-    baseline = previous.promised_start if previous.since_ms == requirement.since_ms else None
+    was_backup_restarted = previous.since_ms != requirement.since_ms
+    baseline = None if was_backup_restarted else previous.promised_start
     if _can_move_baseline(baseline, timeline, current_ranges, requirement):
-        baseline = start
+        baseline = current_start
 
     gap = None
     loss = None
-    if baseline is not None and (start is None or start.index != baseline.index):
+    if baseline is not None and (current_start is None or current_start.index != baseline.index):
         gap = _find_archive_gap(timeline, baseline)
         if gap is None:
-            loss = _describe_lost_period(timeline, baseline, start)
+            loss = _describe_lost_period(timeline, baseline, current_start)
     elif current_ranges:
         loss = _find_clock_gap(timeline, requirement)
 

@@ -47,23 +47,26 @@ class ExportSelection:
 
 
 def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection:
-    """Apply the export filters, and add the class and record cluster definitions that the selection depends on.
+    """Apply the export filters. Return the schema to write, and the record clusters whose records are exported.
+
+    The schema can be larger than the selection, because it must be self-contained. For example, exporting only
+    `Dog` also defines its superclass `Animal` and that class's record clusters, but without their records.
 
     Raises:
         UnknownClass, UnknownRecordCluster: an option refers to a class or record cluster that does not exist.
     """
     _check_filter_names(schema, options)
     database = schema.definition
-    filled_classes = _select_classes_with_records(schema, options)
-    filled_clusters = frozenset(
-        cluster.id for cluster in database.clusters if _exports_records(cluster, schema, filled_classes, options)
+    classes_with_records = _select_classes_with_records(schema, options)
+    clusters_with_records = frozenset(
+        cluster.id for cluster in database.clusters if _exports_records(cluster, schema, classes_with_records, options)
     )
 
-    class_names = _collect_class_dependencies(filled_classes, schema)
+    class_names = _collect_class_dependencies(classes_with_records, schema)
     # Always keep the record clusters of the security classes. They exist in every OrientDB database, so a filler
     # (a placeholder record cluster) with the same id and a different name would conflict with them.
     owner_names = class_names | (SECURITY_CLASSES & schema.classes.keys())
-    cluster_ids = filled_clusters.union(*(schema.classes[name].cluster_ids for name in owner_names))
+    cluster_ids = clusters_with_records.union(*(schema.classes[name].cluster_ids for name in owner_names))
 
     # Skip indexes that are still being built.
     indexes = (index for index in database.indexes if not index.HasField("build"))
@@ -72,7 +75,7 @@ def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection
         clusters=[cluster for cluster in database.clusters if cluster.id in cluster_ids],
         indexes=[index for index in indexes if not index.class_name or to_lower_case(index.class_name) in class_names],
     )
-    return ExportSelection(Schema(selected), filled_clusters)
+    return ExportSelection(Schema(selected), clusters_with_records)
 
 
 def _select_classes_with_records(schema: Schema, options: ExportOptions) -> set[str]:

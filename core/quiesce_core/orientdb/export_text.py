@@ -475,8 +475,9 @@ def format_record(
 ) -> bytes:
     """Format a record as an ASCII JSON object for an export: a document, a flat (text) record, or a base64 blob.
 
-    Invalid reserved keys, which older versions of Quiesce stored, are dropped. For plain documents,
-    core/native/src/export/texts.rs produces the same output faster.
+    A document is spliced as bytes, without decoding it: `{"a":1}` becomes
+    `{"@type":"d","@rid":"#9:0","@version":1,"a":1}`. Invalid reserved keys, which older versions of Quiesce stored,
+    are dropped. For plain documents, core/native/src/export/texts.rs produces the same output faster.
 
     Args:
         record: the record as stored.
@@ -493,8 +494,9 @@ def format_record(
             # would be escaped.
             body = msgspec.json.format(body, indent=-1)
         body = id_mapper.remap_links(mask_unsafe_byte_fields(to_ascii_json(body)))
-        # Replace the body's opening brace with the record's metadata. An empty body, `{}`, needs no comma.
-        comma = b"," if len(body) > 2 else b""
+        # Replace the body's opening brace with the record's metadata.
+        has_fields = len(body) > 2  # more than `{}`
+        comma = b"," if has_fields else b""
         return b'{"@type":"d","@rid":"#%d:%d","@version":%d%b%b' % (
             id_mapper.map_cluster_id(cluster),
             position,

@@ -81,9 +81,10 @@ class LinkTypeAnnotator:
     def add_document_link_types(self, fields: JsonPairs, class_name: str = "") -> JsonPairs:
         """Return a parsed document whose `@fieldTypes` also lists its untyped links. Recurses into embedded documents.
 
-        Links are recognized from the class's properties and from strings that look like record ids. A field gets a
-        type code (`name=x`), and a shape (`name==[x;z]`) if the items of a collection need their own types.
-        `class_name` is the class to assume if the document has no `@class`.
+        In JSON, a link is just a string, and OrientDB's exports often omit the type code that marks it as a link.
+        This infers the code from the class's properties and from strings that look like record ids. For example,
+        `{"owner": "#12:3"}` gains the entry `owner=x`. A collection whose items need their own codes gets a "shape":
+        `refs==[x;z]` is a link followed by a list of links. `class_name` applies if the document has no `@class`.
         """
         if self._has_all_types:
             # Quiesce wrote this file, so no link type is missing.
@@ -107,11 +108,13 @@ class LinkTypeAnnotator:
             if not shape:
                 continue
 
+            # Replace the generic set code, if any, with the inferred type.
             entries = [entry for entry in entries if entry != f"{name}=e"]
-            # A leading letter is the type code of the field itself. The rest of a shape describes its items.
-            if shape[0].isalpha():
+            starts_with_field_code = shape[0].isalpha()
+            if starts_with_field_code:
                 entries.append(f"{name}={shape[0]}")
-            if len(shape) > 1:
+            describes_items = len(shape) > 1
+            if describes_items:
                 entries.append(f"{name}{SHAPE_SEPARATOR}{shape}")
 
         if entries:

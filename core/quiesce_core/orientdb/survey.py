@@ -153,7 +153,9 @@ def survey_export(path: Path) -> ExportSurvey:
 def survey_export_incrementally(
     survey: ExportSurvey, on_skip: Callable[[SkippedRecord], None] | None = None
 ) -> Iterator[float]:
-    """Read the file at `survey.path`, and fill in `survey` with its sections and record ids.
+    """Make an import's first pass over the file at `survey.path`, and fill in `survey` with what the file contains.
+
+    The import is planned from this survey, which has the definitions and all record ids, but no record bodies.
 
     After each section or batch of records, yield the fraction of the file read, so that other tasks can run. The
     survey is complete only when the generator is exhausted. Malformed records are passed to `on_skip`, or raise
@@ -288,13 +290,15 @@ def _finalize_survey(survey: ExportSurvey) -> None:
     It cannot be done earlier, because the sections may come in any order.
     """
     counts = survey.rids.count_by_cluster()
-    owned_ids = {cluster_id for definition in survey.classes for cluster_id in definition.cluster_ids}
-    used_ids = owned_ids | set(counts)
+    class_cluster_ids = {cluster_id for definition in survey.classes for cluster_id in definition.cluster_ids}
+    used_ids = class_cluster_ids | set(counts)
     defined_ids = {cluster.id for cluster in survey.clusters}
     used_names = {cluster.name for cluster in survey.clusters}
-    if 0 not in owned_ids | defined_ids and (0, 1) in survey.rids:
-        # Without a `clusters` section, only the schema record #0:1 shows that #0:0 is OrientDB's storage configuration.
-        survey.info.engine_records |= {(0, 0)}
+    # Without a `clusters` section, only the schema record shows that record cluster 0 is internal to OrientDB.
+    storage_configuration_rid = (0, 0)
+    schema_rid = (0, 1)
+    if 0 not in class_cluster_ids | defined_ids and schema_rid in survey.rids:
+        survey.info.engine_records |= {storage_configuration_rid}
 
     for cluster_id in sorted(used_ids - defined_ids):
         name = _make_unique_name(f"cluster_{cluster_id}", used_names)
@@ -303,8 +307,8 @@ def _finalize_survey(survey: ExportSurvey) -> None:
         survey.notes.append(f"cluster {cluster_id} is not defined in the file, so it is imported as `{name}`")
 
     # Fillers are the empty record clusters that Quiesce exports only because OrientDB needs ids without gaps.
-    gaps = {cluster.id for cluster in survey.clusters if cluster.name == f"gap_{cluster.id}"}
-    filler_ids = (gaps | survey.info.fillers) - used_ids
+    ids_with_filler_names = {cluster.id for cluster in survey.clusters if cluster.name == f"gap_{cluster.id}"}
+    filler_ids = (ids_with_filler_names | survey.info.fillers) - used_ids
     survey.clusters = [cluster for cluster in survey.clusters if cluster.id not in filler_ids]
     survey.clusters.sort(key=lambda cluster: cluster.id)
 

@@ -171,8 +171,14 @@ class LinkChecker:
     def check_document(self, body: bytes, rid: str = "") -> bytes:
         """Count a document's resolved and dangling links, and return its body with the links translated by `map_rid`.
 
-        To avoid parsing, this first searches the bytes for "candidates": strings that look like record ids. `rid`
-        identifies the document in `dangling_listed`.
+        Parsing is slow, so this first searches the bytes for "candidates": strings such as "#12:3", which may be
+        links or plain text. There are three outcomes:
+
+        * All targets exist, and there is nothing to translate: the body is returned as it is.
+        * All targets exist, and every candidate is a link: the ids are replaced in the bytes.
+        * Otherwise the document is parsed, and `_check_link` translates each link, and counts it if it dangles.
+
+        `rid` identifies the document in the list of dangling links.
         """
         candidates: list[tuple[bytes, bytes]] = _QUOTED_RID.findall(body)
         has_missing_target = False
@@ -186,7 +192,6 @@ class LinkChecker:
 
         all_resolved = candidates and not has_missing_target and not may_have_escaped_ids
         if all_resolved and self.map_rid and self.walker.count_document_links(_decode_fields(body)) == len(candidates):
-            # Every candidate is a link, so the ids can be replaced directly in the bytes.
             return _QUOTED_RID.sub(self._remap_rid_match, body)
 
         if has_missing_target or may_have_escaped_ids or (candidates and self.map_rid):

@@ -203,19 +203,23 @@ class DraftChecker:
         releases are saved in the worksheet (the recovery's scratch storage) for the later duplicate checks.
         """
         rid, _, before, after = change
-        plan = self._schema.get_cluster_plan(rid.cluster)
-        if plan is None or plan.read_fields is None or (before is not None and before.kind is RecordKind.BLOB):
+        class_rules = self._schema.get_cluster_plan(rid.cluster)
+        if (
+            class_rules is None
+            or class_rules.read_fields is None
+            or (before is not None and before.kind is RecordKind.BLOB)
+        ):
             # No rule applies: there is no class, the class has no indexed or constrained fields, or this is a blob.
             return
-        positions = plan.field_positions
-        old_values = None if before is None else plan.read_fields(before.body)[1]
-        new_values = None if after is None else plan.read_fields(after.body)[1]
+        positions = class_rules.field_positions
+        old_values = None if before is None else class_rules.read_fields(before.body)[1]
+        new_values = None if after is None else class_rules.read_fields(after.body)[1]
 
         try:
             if new_values is not None:
-                check_constraints(plan.constraints, new_values, positions)
+                check_constraints(class_rules.constraints, new_values, positions)
             if new_values is not None and old_values is not None:
-                check_read_only_unchanged(plan.constraints, old_values, new_values, positions)
+                check_read_only_unchanged(class_rules.constraints, old_values, new_values, positions)
         except ConstraintViolated as error:
             detail = "it violates a constraint of property `{property}` of class `{class_name}`"
             self._add_obstacle(rid, detail.format_map(error.fields), [error.fields["property"]])
@@ -223,11 +227,11 @@ class DraftChecker:
 
         # Nodes limit the estimated work (the "price") of computing one record's index keys.
         states = (state for state in (old_values, new_values) if state is not None)
-        if any(plan.prices.price_keys(state, STORED_KEYS_WORK) > STORED_KEYS_WORK for state in states):
+        if any(class_rules.prices.price_keys(state, STORED_KEYS_WORK) > STORED_KEYS_WORK for state in states):
             self._add_obstacle(rid, "it has too many index keys for one write; drop some indexes of its class first")
             return
 
-        for index in plan.indexes:
+        for index in class_rules.indexes:
             try:
                 old_keys, new_keys = (
                     set() if state is None else set(build_index_entries(index, state, positions, _RID_BYTES, ""))
@@ -238,6 +242,7 @@ class DraftChecker:
                 self._add_obstacle(rid, detail, self._list_index_fields(index.name))
                 return
             if index.unique and not index.replaces_duplicates and old_keys != new_keys:
+                # Another record of this recovery may take over a key that this one releases.
                 self._sheet.add_unique_keys(rid, index.name, new_keys - old_keys, claimed=True)
                 self._sheet.add_unique_keys(rid, index.name, old_keys - new_keys, claimed=False)
 

@@ -50,6 +50,10 @@ _MAX_COMPARED_VERTEX_BYTES = 1 << 10
 def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     """Open a cluster's history: its own archive, preceded by the archives of the primaries that it replaced.
 
+    For example, if standby B took over from primary A, the repository has two archives (timelines), but only one
+    history: A up to the takeover, then B. So this collects the timelines that match `cluster`, adds their
+    successors, and removes the replaced ones. Exactly one must remain.
+
     `cluster` is a name or an id, and may be empty if the repository contains only one history. A name selects the
     newest primary. To see what a replaced primary wrote after the takeover, pass its id.
 
@@ -72,10 +76,10 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     # Add the promoted standbys. Until a standby's first snapshot, only its promotion marker shows the takeover.
     for timeline_id in sorted(lineages):
         lineage = lineages[timeline_id]
-        if (end := rule.find_end(window.get_timeline(timeline_id))) is not None:
-            takeovers.setdefault(end.successor_id, [end.takeover, *lineage.list_takeovers()])
+        if (promotion := rule.find_end(window.get_timeline(timeline_id))) is not None:
+            takeovers.setdefault(promotion.successor_id, [promotion.takeover, *lineage.list_takeovers()])
             if timeline_id in candidate_ids and cluster in ("", lineage.name):
-                candidate_ids.add(end.successor_id)
+                candidate_ids.add(promotion.successor_id)
 
     # A replaced primary is part of its successor's history, not an alternative to it.
     replaced_ids = {takeover.timeline_id for successor in candidate_ids for takeover in takeovers.get(successor, ())}
@@ -302,17 +306,20 @@ def _list_replays(chain: ArchiveChain) -> list[_Replay]:
     """Split a history into replays, oldest first: each is a snapshot plus the changes up to the next snapshot or gap.
 
     Record versions can be reconstructed only within these replays, because a change needs a record to apply to.
-    `chain` has one generation for each successive primary cluster. A span is a stretch of its archive that is
-    either unbroken or a gap. A replay "is a continuation" if no gap separates it from the previous replay.
+    For example, with snapshots S1 to S3:
+
+        S1 --a-- S2 --b-- (gap) --c-- S3 --d--    gives    S1+a, S2+b, S3+d
+
+    Only S2+b is a "continuation", because S2 is in the same span (unbroken stretch of the archive) as the replay
+    before it. `chain` has one generation for each successive primary cluster, and a replay can cross a takeover.
     """
     replays: list[_Replay] = []
-    # Whether the last replay leads into the current generation without a gap.
-    is_joined = False
+    continues_across_takeover = False
     for number, generation in enumerate(chain.generations):
         timeline = generation.timeline
         recovery_ranges = [recovery_range for recovery_range in timeline.ranges if recovery_range.span]
         previous_span = None
-        if is_joined and not timeline.outline.spans[0].gap:
+        if continues_across_takeover and not timeline.outline.spans[0].gap:
             # Until its first snapshot, a promoted standby's changes build on the old primary's last snapshot.
             first_span = timeline.outline.spans[0]
             snapshot_positions = [recovery_range.start for recovery_range in recovery_ranges]
@@ -325,7 +332,7 @@ def _list_replays(chain: ArchiveChain) -> list[_Replay]:
             is_continuation = recovery_range.span == previous_span
             replays.append(_Replay(recovery_range.snapshot, [changes], is_continuation=is_continuation))
             previous_span = recovery_range.span
-        is_joined = _reaches_end(replays, generation) and chain.find_gap_after(number) is None
+        continues_across_takeover = _reaches_end(replays, generation) and chain.find_gap_after(number) is None
     return replays
 
 

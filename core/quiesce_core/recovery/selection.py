@@ -134,41 +134,46 @@ class PartSelector:
         self._sheet.clear_requests()
 
     async def _request_related_records(self, batch: list[RecordTask], depth: int, *, follow_links: bool) -> None:
-        """Compare a batch of old records with the live database, and schedule the edges that they have lost.
+        """Schedule the recovery of the edges that a batch of old records have lost since the snapshot.
 
-        A missing edge record is requested from the snapshot. An edge that is missing only from its vertex's edge
-        list (bag) gets a link task. With `follow_links`, linked records are requested too, at the next depth.
+        Deleting a vertex also deletes its edges, so recovering only its record would leave it disconnected. Each
+        link in an old vertex's edge lists (bags) is compared with the live database:
+
+        * If the edge record is gone, it is queued in the worksheet, to be loaded from the snapshot.
+        * If only the entry in the bag is gone, a link task will add it again.
+
+        With `follow_links`, linked records are queued too. `depth` is the number of links followed so far.
         """
         tasks = {task.record.rid: task for task in batch}
-        records = {record.rid: record for record, _, _ in batch if follow_links or self._graph.is_vertex(record)}
-        bags = {
+        old_records = {record.rid: record for record, _, _ in batch if follow_links or self._graph.is_vertex(record)}
+        old_bags = {
             rid: MutableVertex(record, self._graph).bags
-            for rid, record in records.items()
+            for rid, record in old_records.items()
             if self._graph.is_vertex(record)
         }
 
         # Find the links that the live vertices still contain, and drop the records that the recovery leaves alone.
         present_links: set[LinkTask] = set()
-        async for current_records in self._live.read_records(records):
+        async for current_records in self._live.read_records(old_records):
             for rid, current in current_records.items():
                 if not self._brings_related_records(tasks[rid], current):
-                    del records[rid]
-                elif rid in bags:
+                    del old_records[rid]
+                elif rid in old_bags:
                     vertex = MutableVertex(current, self._graph)
-                    for link in _list_links(rid, bags[rid]):
+                    for link in _list_links(rid, old_bags[rid]):
                         if vertex.count_links(link.bag, link.target) >= link.times:
                             present_links.add(link)
 
-        links = [link for rid in records if rid in bags for link in _list_links(rid, bags[rid])]
-        edge_ids = [link.target for link in links if self._graph.is_edge(link.target)]
+        old_links = [link for rid in old_records if rid in old_bags for link in _list_links(rid, old_bags[rid])]
+        edge_ids = [link.target for link in old_links if self._graph.is_edge(link.target)]
         missing_edges = await self._live.find_missing(edge_ids)
         self._sheet.request_records(missing_edges, depth)
         # A missing edge needs no link task, because putting it back also adds it to the bags of its ends.
         self._sheet.add_link_tasks(
-            link for link in links if link.target not in missing_edges and link not in present_links
+            link for link in old_links if link.target not in missing_edges and link not in present_links
         )
         if follow_links:
-            await self._request_link_targets(records.values(), edge_ids, depth)
+            await self._request_link_targets(old_records.values(), edge_ids, depth)
 
     async def _request_link_targets(self, records: Iterable[RawRecord], edge_ids: list[RID], depth: int) -> None:
         """Request the missing records that `records` link to. `edge_ids` are the edges of those `records`."""

@@ -374,37 +374,38 @@ class RecordTrace:
         return {name: trace.pending for name, trace in self.fields.items() if trace.pending}
 
     def build_record_task(self) -> RecordTask | None:
-        """Return the task that undoes the selected statements in this record, except in its bags (edge lists).
+        """Turn this record's traced history into an undo task: its old state, and the later writes that conflict.
 
-        Returns None if they never wrote the record, or if it is missing and should stay missing. A task is returned
-        even if it has nothing to revert, because the old bags of a vertex determine the bag names and the order of
-        its recovered edges.
+        For example, the statement to undo changed `price` from 1 to 2, and statement S then set it to 3. The task
+        contains the record with price 1 (the `original`), and notes that S (the `writer`) assigned 3 (the
+        `writer_value`). A writer of 0 means that there was no later write. The record's existence is traced like a
+        field, with the value None while the record is missing. Edge lists get separate tasks.
 
-        A "writer" is the id of a later statement that is not being undone, or 0 if there is none. `original` is
-        the value before the undone statements, and `writer_value` is the value that the writer assigned.
+        Returns None if the statements never wrote the record, or if it is missing and should stay missing. A task
+        is returned even if it has nothing to revert, because a vertex's old edge lists determine the list names and
+        the order of its recovered edges.
         """
-        # The creation or deletion that remains to be undone, if any.
-        existence = self.existence.pending
+        existence_revert = self.existence.pending
         is_missing = self.current is None
-        stays_missing = is_missing and existence is None and (self.is_created or self.is_deleted_by_undo)
+        stays_missing = is_missing and existence_revert is None and (self.is_created or self.is_deleted_by_undo)
         if self.first is None or self.latest is None or stays_missing:
             return None
 
-        if existence is None:
+        if existence_revert is None:
             existed = None  # no creation or deletion to undo
             existence_writer = 0
             is_deleted_by_others = is_missing
         else:
-            existed = existence.original is not None
-            existence_writer = existence.writer
-            is_deleted_by_others = is_missing and existence.writer != 0 and existence.writer_value is None
+            existed = existence_revert.original is not None
+            existence_writer = existence_revert.writer
+            is_deleted_by_others = is_missing and existence_revert.writer != 0 and existence_revert.writer_value is None
 
-        reverts = self._collect_reverts()
-        old_record = replace_fields(self.first, {name: revert.original for name, revert in reverts.items()})
-        later_values = {name: revert.writer_value for name, revert in reverts.items() if revert.writer}
+        field_reverts = self._collect_reverts()
+        old_record = replace_fields(self.first, {name: revert.original for name, revert in field_reverts.items()})
+        later_values = {name: revert.writer_value for name, revert in field_reverts.items() if revert.writer}
         reversal = Reversal(
             latest=self.latest,
-            field_writers={name: revert.writer for name, revert in reverts.items()},
+            field_writers={name: revert.writer for name, revert in field_reverts.items()},
             with_later_values=replace_fields(old_record, later_values) if later_values else None,
             existed=existed,
             puts_back=is_missing and not is_deleted_by_others,

@@ -58,10 +58,15 @@ _TRACED_CHANGES = 5_000
 async def undo_statement(
     client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
-    """Undo the statements of a request: trace the records that they wrote, and revert them in the live database.
+    """Revert what one or more past statements wrote in the live database, while keeping later work.
 
-    `resolve_undo` must have completed the request, and `point` must be the recovery point that it chose. A dry run
-    writes nothing, but raises the same errors.
+    1. Refuse if a statement changed the schema, or if the database is no longer the same one.
+    2. Trace each record that they wrote, from the recovery point before them through the archived changes. This
+       shows its old values, and whether another statement has changed it since.
+    3. Turn the traces into tasks, which a `PartRecovery` checks for conflicts and writes.
+
+    The traces and tasks pass from step to step in `sheet`, a scratch database. `resolve_undo` must already have
+    filled in `request.undo.resolved` and chosen `point`. A dry run writes nothing, but raises the same errors.
 
     Raises:
         SchemaChangeNotUndone: a statement changed the schema. The error suggests a command to use instead.
@@ -70,32 +75,42 @@ async def undo_statement(
         UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
     tracer = _StatementTracer(point, request, attempt)
-    undo = request.undo.resolved
-    if undo.total.changes_schema:
+    statements = request.undo.resolved
+    combined_summary = statements.total
+    if combined_summary.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
-    source = await asyncio.to_thread(_open_old_database, point, undo.database_id)
+    # None if the database was created after the recovery point. All its records are then in the archive.
+    old_database = await asyncio.to_thread(_open_old_database, point, statements.database_id)
     try:
-        schema = CompiledSchema(await client.raw.get_definition(request.database))
+        live_schema = CompiledSchema(await client.raw.get_definition(request.database))
     except UnknownDatabase:
-        schema = None
-    if schema is None or schema.id != undo.database_id:
-        raise reasons.database_replaced_since(database=request.database, statement=format_statement_id(undo.total.id))
+        live_schema = None
+    if live_schema is None or live_schema.id != statements.database_id:
+        statement_id = format_statement_id(combined_summary.id)
+        raise reasons.database_replaced_since(database=request.database, statement=statement_id)
 
-    # `source` is None if the database was created after the recovery point. All its records are then in the archive.
-    old_schema = schema if source is None else PointView(source).schema
-    live = LiveDatabase(client, schema, derive_undo_id(attempt.job_id), undoes=undo.ids)
+    old_schema = live_schema if old_database is None else PointView(old_database).schema
+    live = LiveDatabase(client, live_schema, derive_undo_id(attempt.job_id), undoes=statements.ids)
     with open_worksheet() as sheet:
+        # A deleted record comes back at least `version_jump` above its last archived version.
         recovery = PartRecovery(request, attempt, old_schema, live, sheet, version_jump=1)
         written_ids = await asyncio.to_thread(tracer.list_written_ids)
-        await tracer.trace_records(source, written_ids, sheet, recovery.rules.graph)
-        drops = {cluster: detail for cluster, detail in tracer.drops.items() if cluster not in schema.clusters}
-        _add_tasks(sheet, recovery.rules, drops, attempt)
+        await tracer.trace_records(old_database, written_ids, sheet, recovery.rules.graph)
+
+        # Tracing also found the dropped record clusters. If one is still missing, its records cannot be put back.
+        missing_cluster_messages = {
+            cluster_id: message
+            for cluster_id, message in tracer.dropped_cluster_messages.items()
+            if cluster_id not in live_schema.clusters
+        }
+        _add_tasks_from_traces(sheet, recovery.rules, missing_cluster_messages, attempt)
+
         # A dry run also lists later writes to other records, which may have been computed from the wrong values.
         other_writes = await asyncio.to_thread(tracer.find_other_writes, written_ids) if request.dry_run else []
         sheet.add_notes(other_writes)
         report = await recovery.apply_tasks()
 
-    # The report counted those notes as later writes to the undone records, so move them to their own counter.
+    # `written_since` should count only the undone records, but `apply_tasks` included `other_writes` in it.
     report.part.written_since -= len(other_writes)
     report.part.others_written_since = len(other_writes)
     if tracer.has_seen_undo(live.statement_id):
@@ -131,7 +146,7 @@ class _StatementTracer:
         # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
         self._undos: dict[tuple[int, str], VersionAuthor] = {}
         # For each record cluster that was dropped since: a message that explains how to bring it back.
-        self.drops: dict[int, str] = {}
+        self.dropped_cluster_messages: dict[int, str] = {}
         # Who dropped each record cluster, by record cluster id.
         self._drop_authors: dict[int, VersionAuthor] = {}
 
@@ -235,9 +250,11 @@ class _StatementTracer:
     ) -> None:
         """Read archive ranges in batches, and add each write of the records in `ids` to that record's trace.
 
-        A trace is a record's write history, from which the undo is planned. Only the keys of `ids` are used.
-        `has_selected` is true for the ranges that contain the statements to undo. Along the way, schema changes
-        update `graph` and the dropped record clusters in `self.drops`.
+        A trace is a record's write history, from which the undo is planned. Traces are stored in `sheet`, so the
+        writes of a batch are grouped by record, to avoid loading and storing a trace for every write.
+
+        Only the keys of `ids` are used. `has_selected` is true for the ranges that contain the statements to undo.
+        Along the way, schema changes update `graph` and `self.dropped_cluster_messages`.
         """
         changes = read_record_changes(ranges, self._database_id, [rid.parts for rid in ids])
         async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize, max_count=_TRACED_CHANGES)):
@@ -254,7 +271,8 @@ class _StatementTracer:
                     # like plain fields.
                     graph.add_schema(CompiledSchema(change.schema.definition))
                 if change.schema.dropped_clusters:
-                    self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
+                    messages = dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change))
+                    self.dropped_cluster_messages.update(messages)
             self._trace_writes(writes, sheet, graph)
 
     def _identify_author(self, change: Change, *, is_selected: bool) -> VersionAuthor:
@@ -324,7 +342,7 @@ def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list
         yield list(map(RawRecord.from_proto, source.get_records(batch_ids)))
 
 
-def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:
+def _add_tasks_from_traces(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:
     """Turn the worksheet's traces into tasks. `drops` maps each dropped record cluster to its conflict message."""
     for rid, trace in sheet.read_traces():
         attempt.report_progress("select")

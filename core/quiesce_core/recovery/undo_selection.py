@@ -37,6 +37,10 @@ def resolve_undo(
 ) -> None:
     """Find the statements to undo, and store them in `request`, with their database and the preceding recovery point.
 
+    This turns the user's selection (ids or a period) into the archive ranges that `undo_statement` will read:
+
+        recovery point --earlier--> first statement --selected--> last statement --later--> end of the archive
+
     Resolving a request a second time looks up the statements that the first call found.
 
     `is_allowed` returns whether the caller may access a database name. Pass `unarchived` if the cluster has not
@@ -61,36 +65,34 @@ def resolve_undo(
     schema_changes = [statement for statement in statements if statement.changes_schema]
     record_changes = [statement for statement in statements if not statement.changes_schema]
     skips_schema_changes = bool(record_changes) and request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
-    # `total` stands for the whole selection as if it were one statement.
     if schema_changes and not skips_schema_changes:
         # Schema changes cannot be undone. Resolve the first one anyway, because `undo_statement` needs the state
         # before it to suggest a remedy in its error.
-        total = schema_changes[0]
+        combined_statement = schema_changes[0]
     else:
         statements = record_changes
-        total = _combine_statements(statements)
+        combined_statement = _combine_statements(statements)
 
-    before = total.begin.previous()
-    # `base` is the position of the recovery point. It precedes `before` only if the statements ran between a
-    # promotion and the next snapshot. The changes in between must then be replayed too.
-    point, base = _find_base(chain, total)
+    position_before = combined_statement.begin.previous()
+    # The two positions differ only if the statements ran between a standby's promotion and its first snapshot.
+    point, point_position = _find_base(chain, combined_statement)
     resolved = ResolvedUndo(
-        total=summarize_statement(total),
+        total=summarize_statement(combined_statement),
         ids=[statement.statement_id for statement in sorted(statements, key=lambda statement: statement.end)],
         schema_ids=[statement.statement_id for statement in schema_changes],
         had_steps=any(statement.writes > 1 for statement in statements),
-        database_id=total.database_id,
-        selected_ranges=map(ChangeRange.to_message, chain.list_ranges(before, total.end)),
+        database_id=combined_statement.database_id,
+        selected_ranges=map(ChangeRange.to_message, chain.list_ranges(position_before, combined_statement.end)),
         unarchived_range=unarchived if chain.ends_at_promotion else None,
     )
-    if base != before:
-        resolved.earlier_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(base, before)))
-    if not total.changes_schema:
-        resolved.later_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(total.end)))
+    if point_position != position_before:
+        resolved.earlier_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(point_position, position_before)))
+    if not combined_statement.changes_schema:
+        resolved.later_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(combined_statement.end)))
 
     undo.resolved.CopyFrom(resolved)
     request.point.CopyFrom(point)
-    request.database = total.database
+    request.database = combined_statement.database
     request.snapshot_id = point.snapshot_id
 
 

@@ -156,13 +156,16 @@ def open_repository(
         locking = ObjectLockSettings(location, protection.lock_days, retry_limit)
     # Storage without object lock protects nothing, even if the format file was copied from a locked bucket.
     effective_protection = protection if locking else protection._replace(lock_days=0)
-    # The format file is not signed, so a recovery kit pins the settings that are accepted at this address.
-    pinned = key_file.kit.list_protections(location) if key_file.kit else []
-    check_protection(location, effective_protection, expected, allow_plain=protection in pinned)
-    if pinned and protection not in pinned:
+    # The format file is not signed, so anyone with write access could weaken it. If a recovery kit lists this
+    # address, accept only the settings in the kit.
+    kit_protections = key_file.kit.list_protections(location) if key_file.kit else []
+    matches_kit = protection in kit_protections
+    check_protection(location, effective_protection, expected, allow_plain=matches_kit)
+    if kit_protections and not matches_kit:
         detail = (
-            f"the recovery kit expects it to be {pinned[0]}, but it is {protection}. Find out who changed it. If the "
-            "change is intended, write the kit again with --repository: see `quiesce repository kit write --help`"
+            f"the recovery kit expects it to be {kit_protections[0]}, but it is {protection}. "
+            "Find out who changed it. If the change is intended, write the kit again with --repository: "
+            "see `quiesce repository kit write --help`"
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
     if not protection.encrypted:
@@ -174,6 +177,7 @@ def open_repository(
 
     keyring = unlock_keyring(objects, protection.id, key_file)
     if format_from_kit is not None:
+        # The kit may be outdated, and new objects must not be encrypted with a master key that was rotated out.
         keyring = dataclasses.replace(keyring, read_only=True)
     encrypted = EncryptedStore(objects, keyring, lambda: unlock_keyring(objects, protection.id, _load_key_file(key)))
     return Repository(objects, protection.id, encrypted, locking, compression)
@@ -289,13 +293,14 @@ class Repository:
         Raises:
             DamagedObject: a manifest is damaged. If `on_damage` is set, it gets the error and the manifest is skipped.
         """
-        infos = [
+        listing = [
             info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.parse_manifest_name(info.name)
         ]
-        infos.sort(key=lambda info: info.name, reverse=True)
+        listing.sort(key=lambda info: info.name, reverse=True)
 
+        # The cache is keyed by listing entry. `_read_listed_manifest` consults it, and the loop below fills it.
         cache = self._get_manifest_cache()
-        for outdated in set(cache).difference(infos):
+        for outdated in set(cache).difference(listing):
             cache.pop(outdated, None)
         shared_packs: dict[PackSummary, PackSummary] = {}
         pool = RequestPool(self._read_listed_manifest, READ_AHEAD, "manifests")
@@ -308,8 +313,8 @@ class Repository:
             return (pool.wait_for_result(future, self.location) for future in futures)
 
         # A backup usually needs only the newest manifest, so the first batch contains nothing else.
-        batches = [infos[:1]]
-        batches += [infos[start : start + READ_AHEAD] for start in range(1, len(infos), READ_AHEAD)]
+        batches = [listing[:1]]
+        batches += [listing[start : start + READ_AHEAD] for start in range(1, len(listing), READ_AHEAD)]
         with contextlib.closing(pool):
             for batch in batches:
                 for info, result in zip(batch, read_batch(batch), strict=True):
@@ -608,8 +613,12 @@ def publish_snapshot(
 ) -> None:
     """Make a snapshot visible by writing its manifest. See `Repository.publish_manifest` for the errors.
 
-    A claim marker first protects the snapshot's objects from garbage collection. The manifest is written only after
-    checking that all of them are still usable, and after locking them if the repository uses object lock.
+    Until the manifest exists, a concurrent garbage collection may delete objects that it references. The steps are:
+
+    1. Write a claim, which is a temporary marker that tells garbage collection to keep these objects.
+    2. Check that all of them are still usable, and lock them if the repository uses object lock.
+    3. Write the manifest, without overwriting anything.
+    4. If the claim has disappeared in the meantime, repeat the check, and delete the manifest if it fails.
     """
     objects = repository.objects
     snapshot_id = manifest.snapshot_id

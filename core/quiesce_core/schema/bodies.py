@@ -90,11 +90,13 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
     with a fraction or an exponent become Decimal, so no digit is lost. A list or map in one of the `opaque_fields` may
     be left undecoded as Raw, because decoding its items is slow.
 
-    A small body is decoded in one step into a generated struct. Otherwise the body is first split into raw values,
-    and only the wanted ones are decoded.
+    For example, with the fields `["age", "city"]`, `{"@class": "User", "age": 7}` yields `("User", (7, UNSET))`.
+
+    There are two paths. A body with few values is decoded in one step into a generated struct, which is fastest.
+    Any other body may contain long lists, so it is first split into raw values, and only the wanted ones are decoded.
     """
     fits_struct = len(fields) <= MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
-    decode_values = _make_struct_decoder(fields, Any) if fits_struct else None
+    decode_in_one_step = _make_struct_decoder(fields, Any) if fits_struct else None
     max_commas = len(fields) + _MAX_FURTHER_VALUES
     names = ("@class", *fields)
 
@@ -114,8 +116,8 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
     def read_fields(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
         try:
             # Counting commas is a cheap estimate of the number of values.
-            if decode_values is not None and body.count(b",") <= max_commas:
-                values = decode_values(body)
+            if decode_in_one_step is not None and body.count(b",") <= max_commas:
+                values = decode_in_one_step(body)
             else:
                 values = tuple(map(decode_field, names, get_splitter()(body)))
         except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:

@@ -160,17 +160,20 @@ class _SchemaEditor:
     # --- record clusters
 
     def create_cluster(self, cluster: RecordCluster) -> None:
-        """Add a record cluster with the requested id, or with the next free id if none is requested."""
+        """Add a record cluster, the container whose id is the 12 in the record id `#12:5`.
+
+        It gets the requested `cluster.id`, or the next free id if none is requested or the id must not be reused.
+        """
         name = self._validate_name("cluster", cluster.name)
         if to_lower_case(name) in self.clusters:
             raise self.build_error(f"record cluster `{name}` already exists")
 
         # Id 0 is valid only for the cluster `internal`. For any other name, 0 means that no id was given.
-        has_id = cluster.id > 0 or to_lower_case(name) == "internal"
+        is_id_requested = cluster.id > 0 or to_lower_case(name) == "internal"
         # `importing` marks a record cluster that is being loaded into an existing database. It must not get an id that
         # was ever used there, even if it is free now, because old links would then point to the new records.
-        is_id_used = cluster.importing and cluster.id < self.result.next_cluster
-        cluster_id = cluster.id if has_id and not is_id_used else self._find_free_cluster_id()
+        would_reuse_id = cluster.importing and cluster.id < self.result.next_cluster
+        cluster_id = cluster.id if is_id_requested and not would_reuse_id else self._find_free_cluster_id()
         if cluster_id > MAX_CLUSTER_ID:
             raise self.build_error(f"record cluster id {cluster_id} is over the limit of {MAX_CLUSTER_ID}")
         if cluster_id in self.clusters_by_id:

@@ -273,6 +273,9 @@ class ClassPrices:
         """Precompute the cost of writing a record of one class, as far as it does not depend on the record's values.
 
         A "price" is a deterministic estimate of CPU time, which lets all replicas reject the same expensive writes.
+        The constants are unit prices. For each record, `price_constraints` and `price_keys` start from the fixed
+        prices computed here, and add a price for the values of the fields and indexes that are collected here.
+
         `definition_bytes` is the size of the class definition, including its superclasses and indexes.
         `field_positions` maps each field name to its index in the `values` that the other methods receive.
         """
@@ -285,7 +288,7 @@ class ClassPrices:
             _DATE_BOUNDS if constraint.has_date_bounds else _CONSTRAINT for constraint in constraints
         )
         # The fields that are matched against a regexp, which is priced by the length of the value.
-        self._matched_positions = [
+        self._regexp_field_positions = [
             field_positions[constraint.name] for constraint in constraints if constraint.pattern is not None
         ]
 
@@ -298,8 +301,8 @@ class ClassPrices:
         # Each unique key is looked up in the store. The base price of an operation covers the first few lookups.
         lookups = sum(index.unique for index in single_indexes)
         self._single_keys_price += max(lookups - _FREE_LOOKUPS, 0) * _UNIQUE_LOOKUP
-        # ((position, key field), the number of single-key indexes that use it)
-        self._single_fields = Counter(
+        # A value is charged once per index that uses it. Each item is ((position, key field), number of indexes).
+        self._key_field_counts = Counter(
             (field_positions[name], field)
             for index in single_indexes
             for name, field in zip(index.names, index.fields, strict=True)
@@ -308,7 +311,7 @@ class ClassPrices:
     def price_constraints(self, values: tuple[Any, ...]) -> int:
         """Return the price of checking a document's values."""
         price = self._constraints_price
-        for position in self._matched_positions:
+        for position in self._regexp_field_positions:
             value = values[position]
             if type(value) is str:
                 price += len(value) * _MATCHED_CHARACTER
@@ -317,7 +320,7 @@ class ClassPrices:
     def price_keys(self, values: tuple[Any, ...], limit: int) -> int:
         """Return the price of a record's keys in all indexes. Stop as soon as it is above `limit`."""
         price = self._single_keys_price
-        for (position, field), count in self._single_fields:
+        for (position, field), count in self._key_field_counts:
             price += count * _price_key_value(values[position], field)
         for index in self._list_indexes:
             if price > limit:

@@ -538,7 +538,11 @@ class MethodAccess:
     def _audit_call(self, audit: AuditTrail, request: Any, context: Context) -> Iterator[None]:
         """Record the call that runs inside the block in the audit log.
 
-        Bulk reads and exports are recorded when they start, and other calls when they finish, with their result.
+        Bulk reads and exports are recorded when they start. Other calls are recorded when they finish, as one of:
+
+        * OK, or the reason of the QuiesceError that the call raised.
+        * STARTED: the call started a job, which continues although the call was cancelled or the leader changed.
+        * CANCELLED: the call was interrupted in any other way.
         """
         caller = CALLER.get()
         # Build the entry up front, because the handler may modify the request, and a cancelled call has no address.
@@ -556,9 +560,8 @@ class MethodAccess:
             yield
             return
 
+        # Share the entry with the handler, which sets the result to STARTED if it starts a job.
         _AUDIT_ENTRY.set(entry)
-        # This result remains if the block exits without success or a QuiesceError. A handler that starts a job
-        # changes it to STARTED through `_AUDIT_ENTRY`, because the job outlives the call.
         entry.result = "CANCELLED"
         failure = None
         try:
@@ -567,9 +570,8 @@ class MethodAccess:
             # A login has no authenticated caller, so take the user name from its request.
             entry.user = entry.user or entry.subject.get("name", "")
         except QuiesceError as error:
-            continues_on_new_leader = entry.result == "STARTED" and isinstance(
-                error, CoordinatorNotLeader | JobTakenOver
-            )
+            has_started_job = entry.result == "STARTED"
+            continues_on_new_leader = has_started_job and isinstance(error, CoordinatorNotLeader | JobTakenOver)
             if not continues_on_new_leader:
                 entry.result = error.reason
                 failure = error

@@ -187,24 +187,26 @@ class Intake:
             "response_serializer": None if method in self._packed_methods else handler.response_serializer,
         }
 
-        call = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        inner_handler = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         for build_hook in reversed(self.hook_builders):
             if hook := build_hook(method):
-                call = _wrap_with_hook(call, hook)
-        call = self.wrap_handler(method, access.wrap_with_audit(call))
+                inner_handler = _wrap_with_hook(inner_handler, hook)
+        inner_handler = self.wrap_handler(method, access.wrap_with_audit(inner_handler))
 
-        counts = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
+        metrics = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
         if handler.unary_unary is not None:
-            unary = counts.wrap_with_metrics(self._wrap_unary_handler(call, access, admit), self._latencies.get(method))
+            unary = metrics.wrap_with_metrics(
+                self._wrap_unary_handler(inner_handler, access, admit), self._latencies.get(method)
+            )
             return grpc.stream_unary_rpc_method_handler(unary, **serializers)
         if handler.unary_stream is not None:
-            stream = self._wrap_server_stream_handler(call, access, admit)
-            stream = counts.wrap_with_metrics(stream, self._latencies.get(method))
-            return grpc.stream_stream_rpc_method_handler(stream, **serializers)
-        streamed = counts.wrap_with_metrics(self._wrap_client_stream_handler(call, access))
+            server_stream = self._wrap_server_stream_handler(inner_handler, access, admit)
+            server_stream = metrics.wrap_with_metrics(server_stream, self._latencies.get(method))
+            return grpc.stream_stream_rpc_method_handler(server_stream, **serializers)
+        client_stream = metrics.wrap_with_metrics(self._wrap_client_stream_handler(inner_handler, access))
         if handler.stream_unary is not None:
-            return grpc.stream_unary_rpc_method_handler(streamed, **serializers)
-        return grpc.stream_stream_rpc_method_handler(streamed, **serializers)
+            return grpc.stream_unary_rpc_method_handler(client_stream, **serializers)
+        return grpc.stream_stream_rpc_method_handler(client_stream, **serializers)
 
     # The wrappers below drop their references to the request and response before sending an error, so that a caller
     # that is slow to receive the error does not pin that memory.

@@ -224,9 +224,9 @@ class MajorityReader:
         spare_addresses = list(addresses[required:])
         answers: list[_VoterAnswer[ResponseT]] = []
         errors: list[QuiesceError] = []
-        deadline_s = math.inf
+        tiebreak_deadline_s = math.inf
         try:
-            while pending and time.monotonic() < deadline_s:
+            while pending and time.monotonic() < tiebreak_deadline_s:
                 done, pending = await asyncio.wait(pending, timeout=_HEDGE_DELAY_S, return_when=asyncio.FIRST_COMPLETED)
                 for answer in (task.result() for task in done):
                     if isinstance(answer, QuiesceError):
@@ -240,8 +240,9 @@ class MajorityReader:
                         return [other.response for other in agreeing]
 
                 if len(answers) >= required:
-                    deadline_s = min(deadline_s, time.monotonic() + tiebreak_s)
-                needs_another_node = not done or not pending
+                    tiebreak_deadline_s = min(tiebreak_deadline_s, time.monotonic() + tiebreak_s)
+                are_nodes_slow = not done
+                needs_another_node = are_nodes_slow or not pending
                 if spare_addresses and needs_another_node:
                     pending.add(asyncio.create_task(ask(spare_addresses.pop(0))))
         finally:

@@ -92,9 +92,11 @@ class RequestReader:
     async def _begin_reading(self, call: EvictableBlock, permits: _ConnectionPermits) -> _PendingRead:
         """Wait until a call may read its request, then register the read with the timer that detects slow requests.
 
-        The call needs one of its connection's permits, and then a server-wide receive slot. Slots normally come from
-        the `prompt` pool. Connections that recently sent a request slowly use the `suspect` pool, so that they cannot
-        delay other clients. Raises ServerOverloaded after SLOT_TIMEOUT_S in total.
+        A client that sends its request slowly ties up a receive slot, so two limits keep it from blocking others.
+        The call first needs one of its connection's `permits`, and then a server-wide slot. Slots normally come from
+        the `prompt` pool, but a connection that was recently slow must use the separate `suspect` pool.
+
+        The result holds both the permit and the slot. Raises ServerOverloaded after SLOT_TIMEOUT_S in total.
         """
         loop = asyncio.get_running_loop()
         principal = call.slot.principal
@@ -121,7 +123,7 @@ class RequestReader:
             now_s = loop.time()
 
         reading = _PendingRead(call, slot, permits, now_s)
-        self._readings[reading] = None
+        self._readings[reading] = None  # an ordered set, oldest first
         if self._timer is None:
             self._timer = loop.call_later(LATE_AFTER_S, self._detect_late_requests)
         return reading

@@ -318,15 +318,17 @@ class Pool:
             self._grant_slots_to_waiters()
 
     def _select_victim(self, newcomer: Slot, amount: int) -> Slot | None:
-        """Choose a slot of at least `amount` to evict in favor of `newcomer`, or return None.
+        """Choose a slot of at least `amount` to evict, so that a greedy caller cannot lock out `newcomer`.
 
-        A principal is a caller's identity, and its class is its priority. The candidates are, in order:
+        Called when the requester cannot get `amount` from the pool. A principal is a caller's identity, and its
+        `caller_class` is its priority. The first rule that finds a slot applies, and otherwise the result is None:
 
-        1. Principals of the same or a lower class that hold more than the requester would, largest holder first.
-        2. The requester itself. If authenticated, it only loses a slot to rebalance its own connections.
-        3. Any unauthenticated caller, if the requester holds nothing yet.
+        1. Take from the largest holder of the same or a lower priority, if it holds more than the requester would.
+        2. Take from the requester itself, so that one of its connections cannot starve the others.
+        3. If the requester holds nothing, take from any unauthenticated caller. This handles a flood from many
+           addresses, each of which holds too little for rule 1.
 
-        In the first two cases, the slot is taken from the principal's busiest connection.
+        Rules 1 and 2 evict from the principal's busiest connection. Only slots with an `evict` callback qualify.
         """
         requester = newcomer.principal
         requester_held = self._held.get(requester, 0)
@@ -338,18 +340,20 @@ class Pool:
         larger_holders.sort(key=self._held.__getitem__, reverse=True)
 
         for principal in (*larger_holders, requester):
-            slots = [slot for slot in self._slots.get(principal, ()) if slot.evict and slot.amount >= amount]
-            if not slots:
+            oldest_first = [slot for slot in self._slots.get(principal, ()) if slot.evict and slot.amount >= amount]
+            if not oldest_first:
                 continue
-            per_connection = Counter(slot.connection for slot in slots)
-            # `slots` is ordered oldest first, and `max` returns the first of several equal candidates.
+            slots_per_connection = Counter(slot.connection for slot in oldest_first)
             if principal.caller_class == _UNAUTHENTICATED:
-                # Evict the oldest, because a new connection or call may still turn out to be legitimate.
-                return max(slots, key=lambda slot: per_connection[slot.connection])
+                # Evict the oldest (`max` keeps the first of a tie), because a new caller may yet prove legitimate.
+                return max(oldest_first, key=lambda slot: slots_per_connection[slot.connection])
+
             # Evict the newest, because that wastes the least work.
-            victim = max(reversed(slots), key=lambda slot: per_connection[slot.connection])
-            # Between the requester's own connections, a difference of one slot would only be reversed by an eviction.
-            if principal != requester or per_connection[victim.connection] > per_connection[newcomer.connection] + 1:
+            newest_first = reversed(oldest_first)
+            victim = max(newest_first, key=lambda slot: slots_per_connection[slot.connection])
+            # Rule 2 must improve the balance: 3:1 becomes 2:2, but 2:1 would only become 1:2.
+            imbalance = slots_per_connection[victim.connection] - slots_per_connection[newcomer.connection]
+            if principal != requester or imbalance > 1:
                 return victim
 
         return None if requester_held else self._find_unauthenticated_victim(amount)

@@ -71,7 +71,7 @@ _CONSENSUS_TIMEOUT_S = 5.0
 # A read of the change log stops after the change that reaches this size.
 _READ_BYTES = MEBIBYTE // 2
 # Only a few watches at a time may hold a larger response in memory.
-_LARGE_ANSWER_BYTES = MEBIBYTE
+_LARGE_RESPONSE_BYTES = MEBIBYTE
 # The protobuf tags and length around a fragment.
 _FRAGMENT_OVERHEAD_BYTES = 8
 _MIN_RESPONSE_BYTES = 1 << 10
@@ -113,7 +113,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         self._get_limit_bytes = get_limit_bytes
         self._stall_s = stall_s
         self._watches = calls.create_pool("watches", WATCHES)
-        self._large_answers = calls.create_pool("large_changes", LARGE_RESPONSES)
+        self._large_response_slots = calls.create_pool("large_changes", LARGE_RESPONSES)
 
     async def Watch(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the changes of one database."""
@@ -218,8 +218,11 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
     async def _stream_changes(self, request: WatchRequest, context: Context) -> None:
         """Stream changes to the client until the call is cancelled or fails.
 
-        The stream starts after `request.after`, or by default at the current end of the log. While there are no
+        The stream starts after `request.after`, a token from an earlier response, or by default at the end of the log.
+        Each iteration sends the next batch of changes, and waits if it has reached the end. While there are no
         changes, it periodically sends a progress message with the current position.
+
+        A read barrier waits until this node has applied everything that the cluster has committed.
         """
         self._calls.check_cluster_id(context)
         if get_max_response_bytes(request) < _MIN_RESPONSE_BYTES:
@@ -243,8 +246,8 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         while True:
             self._check_cluster_not_replaced(request, position)
             needs_progress = time.monotonic() >= progress_due_s
-            step = await self._send_next_answer(request, context, position, max_bytes, needs_progress)
-            if step.has_answer:
+            step = await self._send_next_response(request, context, position, max_bytes, needs_progress)
+            if step.has_response:
                 progress_due_s = time.monotonic() + _PROGRESS_INTERVAL_S
             if step.is_database_gone:
                 raise UnknownDatabase(database=request.database)
@@ -280,34 +283,39 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
             if change_log is None or change_log.last > position or time.monotonic() >= deadline_s:
                 return
 
-    async def _send_next_answer(
+    async def _send_next_response(
         self, request: WatchRequest, context: Context, after: ChangePosition, max_bytes: int, needs_progress: bool
     ) -> _WatchStep:
-        """Read about `max_bytes` of changes after the position `after`, and send those that the watch may see.
+        """Run one step of a watch: read about `max_bytes` of changes after `after`, and send those that it may see.
 
         If there are none, a response with only the new position is sent if `needs_progress` is set. The result
-        contains the position to continue from, and whether anything was sent (`has_answer`).
+        contains the position to continue from, and whether anything was sent (`has_response`).
+
+        A response stays in memory until the client reads it, so a large one needs a slot from a limited pool.
         """
         self._check_may_serve()
         token = WatchToken(self._calls.cluster_id, after)
-        answer, step = await self._read_store(lambda: _read_answer(self._state.store, request, token, max_bytes))
-        if not (step.has_answer or needs_progress):
+        encoded_response, step = await self._read_store(
+            lambda: _read_response(self._state.store, request, token, max_bytes)
+        )
+        if not (step.has_response or needs_progress):
             return step
 
-        # The archiver, whose watch has no database, is exempt, so that slow clients cannot hold up archiving.
-        needs_slot = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
-        slot = self._large_answers.try_acquire(PRINCIPAL.get()) if needs_slot else None
+        # The archiver is exempt, so that slow clients cannot hold up archiving.
+        is_archiver = not request.database
+        needs_slot = not is_archiver and len(encoded_response) > _LARGE_RESPONSE_BYTES
+        slot = self._large_response_slots.try_acquire(PRINCIPAL.get()) if needs_slot else None
         if needs_slot and slot is None:
             # Too many large responses are in memory. Drop this one, so that the next step reads it again, and send
             # the unchanged position as a heartbeat.
-            answer = WatchResponse(token=token.to_message()).SerializeToString()
+            encoded_response = WatchResponse(token=token.to_message()).SerializeToString()
             step = _WatchStep(after)
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
 
         with slot or contextlib.nullcontext():
-            for message in split_into_fragments(answer, get_max_response_bytes(request)):
+            for message in split_into_fragments(encoded_response, get_max_response_bytes(request)):
                 await send_stream_message(context, message, self._stall_s)
-        return step._replace(has_answer=True)
+        return step._replace(has_response=True)
 
 
 class _WatchStep(NamedTuple):
@@ -315,12 +323,12 @@ class _WatchStep(NamedTuple):
 
     position: ChangePosition
     # Whether this step produced a response for the client.
-    has_answer: bool = False
+    has_response: bool = False
     is_at_end: bool = False
     is_database_gone: bool = False
 
 
-def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
+def _read_response(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
     """Return the next encoded WatchResponse and the new state of the watch. An empty `database` means all databases."""
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
@@ -335,7 +343,7 @@ def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_byt
     parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())
     is_at_end = position >= log.position
     is_database_gone = is_at_end and bool(database) and database not in log.database_names
-    step = _WatchStep(position, has_answer=bool(values), is_at_end=is_at_end, is_database_gone=is_database_gone)
+    step = _WatchStep(position, has_response=bool(values), is_at_end=is_at_end, is_database_gone=is_database_gone)
     return b"".join(parts), step
 
 
@@ -393,7 +401,7 @@ def split_into_fragments(answer: bytes, limit_bytes: int) -> Iterator[bytes]:
     if len(answer) <= limit_bytes:
         yield answer
         return
-    fragment_bytes = min(limit_bytes - _FRAGMENT_OVERHEAD_BYTES, _LARGE_ANSWER_BYTES)
+    fragment_bytes = min(limit_bytes - _FRAGMENT_OVERHEAD_BYTES, _LARGE_RESPONSE_BYTES)
     for begin in range(0, len(answer), fragment_bytes):
         end = begin + fragment_bytes
         yield WatchResponse(fragment=answer[begin:end], last_fragment=end >= len(answer)).SerializeToString()
@@ -487,17 +495,19 @@ class ChangeLogTrimmer:
             # A full disk has blocked writes for a while, so shrink the log to free space.
             limit_bytes = min(limit_bytes, CHANGE_LOG_FULL_DISK_BYTES)
 
-        # Changes up to `complete_after` are already deleted. This round deletes them up to `through`.
         through = await asyncio.to_thread(self._plan_trim, limit_bytes)
-        if through > state.complete_after or limit_bytes != state.limit_bytes:
-            if through > max(state.archived, state.complete_after):
+        already_trimmed_through = state.complete_after
+        is_trim_due = through > already_trimmed_through
+        if is_trim_due or limit_bytes != state.limit_bytes:
+            if through > max(state.archived, already_trimmed_through):
                 _log.warning("trimming changes that are not archived", through=str(through), limit=limit_bytes)
             command = TrimChanges(through=through.to_message(), limit_bytes=limit_bytes)
             hit_failpoint("node.changes.trim.before")
             await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, trim_changes=command)
             hit_failpoint("node.changes.trim.after")
         elif state.time_ms == self._last_time_ms:
-            # A point in time becomes restorable only when the archive shows that the log has passed it.
+            # The log's clock has not moved since the previous round. Advance it, because a point in time becomes
+            # restorable only when the archive shows that the log has passed it.
             await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=AdvanceClock())
         self._last_time_ms = (self._store.state.change_log or state).time_ms
 

@@ -199,11 +199,14 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
     ) -> Response:
         """Return the result of `read(view, request, max_bytes)`, and close the view.
 
-        With `inline`, the read is first tried on the event loop under tight size and time limits. If it exceeds them,
-        or without `inline`, it runs in a thread. A read whose response may be large must first acquire a slot, which
-        bounds the memory used for responses. Cancelling the call also cancels the read in the thread.
+        1. With `inline`, try the read on the event loop, which saves a small read the handoff to a thread. It blocks
+           all other calls meanwhile, so it gets tight size and time limits.
+        2. If it exceeds them, or without `inline`, run it in a thread with the full limits. If the response may be
+           large, first acquire a slot, which bounds the memory used for responses.
+
+        Cancelling the call also cancels the read. The view and the slot are kept until the thread has finished.
         """
-        future: Future[Response] | None = None
+        thread_read: Future[Response] | None = None
         slot: Slot | None = None
         limit = _get_response_limit(request)
 
@@ -226,22 +229,22 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
 
             if limit > _INLINE_BYTES:
                 slot = await self._large_slots.wait_and_acquire(PRINCIPAL.get(), SLOT_TIMEOUT_S)
-            future = await self._scheduler.submit(read_in_thread)
-            return await asyncio.wrap_future(future)
+            thread_read = await self._scheduler.submit(read_in_thread)
+            return await asyncio.wrap_future(thread_read)
         except ReadTooLarge as error:
-            if limit == READ_RESPONSE_BYTES or is_error(error, reasons.read_too_costly):
+            is_server_limit = limit == READ_RESPONSE_BYTES or is_error(error, reasons.read_too_costly)
+            if is_server_limit:
                 raise
-            # The client's own limit was exceeded, not the server's.
             raise reasons.max_response_bytes_exceeded(limit=limit) from None
         finally:
-            if future is None:
+            if thread_read is None:
                 view.close()
             else:
                 view.cancel()
                 # The thread may still be using the view. The callback also runs if the read never started.
-                future.add_done_callback(lambda _: view.close())
+                thread_read.add_done_callback(lambda _: view.close())
             if slot is not None:
-                _release_after_call_and_thread(slot, context, future)
+                _release_after_call_and_thread(slot, context, thread_read)
 
 
 def _get_response_limit(request: Request) -> int:

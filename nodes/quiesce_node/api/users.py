@@ -316,7 +316,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
         """Create a random token for user `name`, store its hash, and return it. With `ttl_ms` 0, it never expires.
 
         Expired tokens are removed. If the user is still at the token limit, the token that expires next is evicted.
-        For a login, `verified_account` is the account as it was when its password was verified.
+        For a login, `verified_account` is the account as it was when its password was verified. The login fails if
+        the password has changed since, so that the old password cannot yield a token after the change.
         """
         token = secrets.token_urlsafe(32)
         now_ms = clock_ms()

@@ -216,16 +216,20 @@ class Compactor:
     def _compact_dropped_ranges(self, engine: Engine) -> None:
         """Compact the dropped key ranges that no open view can still read, to free their disk space.
 
-        `_dropped` maps each queued range to the RocksDB sequence number of its deletion. If there is not enough free
-        space for the flush or the compaction, `lacks_space` is set, and the ranges stay queued for the next call.
+        Dropping data only writes a tombstone, and a node with a full disk gets no writes that would make RocksDB
+        compact it away. So this method flushes the memtables, and then compacts each range in `_dropped`, which maps
+        the range to the RocksDB sequence number of its deletion.
+
+        Both steps need temporary space. If there is too little, `_check_free_space` sets `lacks_space`, and the
+        ranges stay queued for the next call.
         """
-        table_bytes = sum(
+        affected_table_bytes = sum(
             table.size_bytes
             for family, ranges in _group_by_family(self._dropped).items()
             for table in engine.list_tables(family)
             if any(key_range.overlaps(table) for key_range in ranges)
         )
-        if table_bytes + engine.measure_memtable_bytes() < _MIN_BYTES:
+        if affected_table_bytes + engine.measure_memtable_bytes() < _MIN_BYTES:
             # Too little to gain. RocksDB's automatic compactions will free it eventually.
             self._dropped = {}
             self._needs_flush = False

@@ -113,11 +113,15 @@ class FreeSpaceMonitor:
     def exchange_disk_state(self) -> None:
         """Report this node's disk state to its peers, and act on their latest reports.
 
-        On the leader, the reports show whether a quorum can still store writes. On a follower, the leader's report
-        determines whether the follower may use its reserve of free space to catch up.
+        A disk is "full" when little more than its reserve of free space is left, and "exhausted" when that is used up
+        too. The conclusions are stored for later writes to consult:
+
+        * On the leader, each `_voters_text` lists the voters whose disks keep a quorum from storing writes. It goes
+          into the DiskFull error, and is empty if writes can proceed.
+        * On a follower, the flags of `watermark` determine whether it may use its reserve to catch up with the log.
         """
         watermark = self._watermark
-        dropped_databases = self._count_dropped_databases()
+        own_drop_count = self._count_dropped_databases()
         disks = self._consensus.peers.get_voter_disk_states()
         self._full_voters_text = self._describe_blocking_voters({node for node in disks if disks[node].disk_full})
         self._exhausted_voters_text = self._describe_blocking_voters(
@@ -129,7 +133,7 @@ class FreeSpaceMonitor:
             self._consensus.peers.disk_state._replace(
                 disk_full=watermark.full,
                 refuses_writes=self.refuses_writes(),
-                dropped_databases=dropped_databases,
+                dropped_databases=own_drop_count,
                 reserve_exhausted=is_exhausted,
                 change_log_limit=self._change_log_limit_bytes,
             )
@@ -137,9 +141,9 @@ class FreeSpaceMonitor:
 
         # A follower uses its reserve only if its backlog has stopped growing (the leader refuses writes), or contains a
         # drop that will free space (the leader has dropped more databases than this node).
-        leader = disks.get(self._consensus.get_status().leader_id, DiskState())
-        watermark.awaits_drop = leader.dropped_databases > dropped_databases
-        watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop
+        leader_report = disks.get(self._consensus.get_status().leader_id, DiskState())
+        watermark.awaits_drop = leader_report.dropped_databases > own_drop_count
+        watermark.may_use_reserve = leader_report.refuses_writes or watermark.awaits_drop
 
     async def _monitor_disk(self) -> None:
         watermark = self._watermark
@@ -181,8 +185,11 @@ class FreeSpaceMonitor:
     def _describe_blocking_voters(self, full_peers: set[int]) -> str:
         """Describe the full disks that prevent a quorum from storing writes, or return "" if they do not.
 
-        The result takes the place of the path in the DiskFull message. If too few voters are reachable in the first
-        place, the disks are not the cause, and this node will lose leadership within an election timeout.
+        For example, with three voters, one full follower is harmless, but blocks writes if the other one is down.
+        The result takes the place of the path in the middle of the DiskFull message, hence its trailing comma.
+
+        If too few voters are reachable in the first place, the disks are not the cause, and this node will lose
+        leadership within an election timeout.
         """
         if not full_peers:
             return ""

@@ -102,7 +102,11 @@ class AddressReconciler:
     async def run(self, consensus: Consensus, proposals: Proposer) -> None:
         """Replicate the initial members and any newly configured addresses, then wait until cancelled.
 
-        The leader proposes these changes itself. A follower asks the leader to change the addresses.
+        An operator who moves a machine while the cluster is down edits its address in the configuration. This task
+        copies such edits into the replicated membership: the leader proposes them, and a follower asks the leader.
+        Finally it saves the configured addresses, against which the next startup detects further edits.
+
+        It never returns, because the node shuts down as soon as any background task exits.
 
         Raises:
             DiskFailed: the data directory could not be written.

@@ -349,24 +349,31 @@ class BootstrapResponder:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
-        """Tell another initial member this node's cluster id, and whether this node has finished bootstrapping.
+        """Respond to the handshake (`Meet` on the wire) that a new cluster's members exchange before starting Raft.
 
-        The caller must have the same cluster name and initial members. Until bootstrap finishes, each response is
-        persisted before it is sent.
+        First check that the caller is configured for the same cluster: same name, same initial members, and itself
+        one of them. Then record on disk that we responded to it, and return the cluster id as far as we know it, and
+        whether we have finished the handshake.
+
+        The record detects a lost data directory. No member can finish without our response, so if one has finished
+        and we have no record of responding, this node has lost its data, and may have forgotten its Raft votes.
         """
         identity = self._identity
-        initial_members = sorted(self._identity.members)
+        cluster_name = identity.lineage.name
+        initial_members = sorted(identity.members)
         caller = call.caller
         request = await call.read_request(MeetRequest)
-        # The caller may not know the cluster id yet, so it sends the cluster name in that field.
-        if caller.cluster_id != identity.lineage.name:
-            raise WrongCluster(actual=identity.lineage.name, expected=caller.cluster_id)
+
+        # The cluster id is not agreed yet, so the caller sends the cluster name in that field.
+        caller_cluster_name = caller.cluster_id
+        if caller_cluster_name != cluster_name:
+            raise WrongCluster(actual=cluster_name, expected=caller_cluster_name)
         if sorted(request.initial_member_ids) != initial_members:
             detail = (
                 f"node {identity.node_id} has the initial members {initial_members}, not {request.initial_member_ids}"
             )
             raise InvalidRequest(detail=detail)
-        if caller.from_node_id not in self._identity.members:
+        if caller.from_node_id not in identity.members:
             raise InvalidRequest(
                 detail=f"node {caller.from_node_id} is not one of the initial members {initial_members}"
             )
@@ -374,7 +381,7 @@ class BootstrapResponder:
         try:
             return await asyncio.to_thread(self._bootstrap.record_and_build_response, caller.from_node_id)
         except DiskFailed as error:
-            # Also fail this node's own startup, which waits on `failed`.
+            # Raising only informs the caller. `agree_on_cluster_id` waits on this future, and aborts our own startup.
             if not self.failed.done():
                 self.failed.set_exception(error)
             raise

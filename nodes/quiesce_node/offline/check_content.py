@@ -38,7 +38,7 @@ _PROGRESS_EVERY = 4096
 # Records with at least this many keys in one index have their verified entries cached.
 _MANY_KEYS = 64
 # Limits that cache to about 20 MiB.
-_MAX_PROVEN_ENTRIES = 1 << 18
+_MAX_VERIFIED_HASHES = 1 << 18
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
     keys.DIVERGED, keys.CHANGE_LOG, keys.REPLICATION,
@@ -362,7 +362,7 @@ class IndexCheck:
         # Cached class plans by (database id, record cluster id). None if the record cluster has no indexes.
         self._plans: dict[IdPair, ClassPlan | None] = {}
         # Hashes of upcoming entries that were already verified. Without them, a record with n keys would cost O(n^2).
-        self._proven_entries: set[int] = set()
+        self._verified_entry_hashes: set[int] = set()
         # Cached index plans. This and the following sets also use (database id, index id).
         self._indexes: dict[IdPair, IndexPlan] = {}
         self._maintained = {
@@ -421,23 +421,24 @@ class IndexCheck:
     def _scan_entries(self) -> tuple[dict[IdPair, _EntryChecksum], int]:
         """Read all stored index entries. Return a checksum per (database id, index id), and the total entry count.
 
-        Dictionary indexes and indexes that are still being built need not cover every record, so a checksum cannot
-        verify them. Each of their entries is checked against its record instead.
+        The caller compares these checksums with ones computed from the records, which avoids a lookup per entry.
+        That does not work for an index that need not cover every record: one that is still being built, or a
+        dictionary index (`replaces_duplicates`). Each of their entries is checked against its record instead.
         """
-        actual: dict[IdPair, _EntryChecksum] = {}
-        total = 0
+        checksums: dict[IdPair, _EntryChecksum] = {}
+        entry_count = 0
         maintained = self._maintained
         building = self._building
         for key, value in self._engine.scan(INDEXES, b"", _END_KEY):
-            total += 1
-            if total % _PROGRESS_EVERY == 0:
+            entry_count += 1
+            if entry_count % _PROGRESS_EVERY == 0:
                 self._progress(_PROGRESS_EVERY)
             if len(key) < _INDEX_KEY_PREFIX.size:
                 self._add_finding(f"index key {key.hex()}", "the key is too short to belong to an index")
                 continue
 
             index_ref = _INDEX_KEY_PREFIX.unpack_from(key)
-            checksum = actual.setdefault(index_ref, _EntryChecksum())
+            checksum = checksums.setdefault(index_ref, _EntryChecksum())
             is_building = index_ref in building
             if is_building and not keys.is_index_entry(key):
                 # Skip the build's progress key and tombstones.
@@ -447,7 +448,7 @@ class IndexCheck:
                 checksum.add(key, value)
             elif (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
                 self._add_finding(_format_index_entry(index, key), problem)
-        return actual, total
+        return checksums, entry_count
 
     def look_up_entries(self, begin: bytes) -> Iterator[bytes]:
         """Check that each record, starting at `begin`, has its index entries. Yield a resume key after each record.
@@ -536,11 +537,15 @@ class IndexCheck:
                 yield index, entries, rid if index.unique else b""
 
     def _find_entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:
-        """Check that an index entry points to an existing record with this key. Return the problem, or None."""
+        """Check that an index entry points to an existing record with this key. Return the problem, or None.
+
+        The check reads the record and recomputes all its keys. For an indexed list of n items, doing so for each of
+        the n entries would cost O(n^2). Entries are checked in key order, so the record's later entries are saved in
+        `_verified_entry_hashes`, and skipped when their turn comes.
+        """
         entry_hash = hash((key, value))
-        if entry_hash in self._proven_entries:
-            # Verified along with an earlier entry of the same record; see the end of this method.
-            self._proven_entries.remove(entry_hash)
+        if entry_hash in self._verified_entry_hashes:
+            self._verified_entry_hashes.remove(entry_hash)
             return None
 
         # A unique index stores the record id as the value. Other indexes append it to the key, and store no value.
@@ -553,21 +558,23 @@ class IndexCheck:
         if record is None:
             return f"it points to {rid}, which does not exist"
 
-        entries: list[bytes] = []
+        expected_keys: list[bytes] = []
         try:
             plan = self._get_class_plan(database, cluster)
             # Compute the keys for this index only. The record may be invalid for another index that is being built.
             if plan is not None and plan.read_fields and any(other.id == index.id for other in plan.indexes):
-                values = plan.read_fields(record[keys.RECORD_HEADER.size :])[1]
-                entries = build_index_entries(index, values, plan.field_positions, encoded_rid, rid)
+                body = record[keys.RECORD_HEADER.size :]
+                _, values = plan.read_fields(body)
+                expected_keys = build_index_entries(index, values, plan.field_positions, encoded_rid, rid)
         except QuiesceError as error:
             return f"it points to {rid}: {error}"
 
-        if len(entries) >= _MANY_KEYS:
-            # Remember the record's remaining entries as verified, to avoid decoding it again for each of them.
-            later_entries = (hash((other, value)) for other in entries if other > key)
-            self._proven_entries.update(islice(later_entries, _MAX_PROVEN_ENTRIES - len(self._proven_entries)))
-        return None if key in entries else f"it points to {rid}, which does not have that key"
+        if len(expected_keys) >= _MANY_KEYS:
+            later_entries = (hash((other, value)) for other in expected_keys if other > key)
+            self._verified_entry_hashes.update(
+                islice(later_entries, _MAX_VERIFIED_HASHES - len(self._verified_entry_hashes))
+            )
+        return None if key in expected_keys else f"it points to {rid}, which does not have that key"
 
     def _get_class_plan(self, database: int, cluster: int) -> ClassPlan | None:
         """Return the class plan for the documents in a record cluster, or None if they are not indexed."""

@@ -192,6 +192,7 @@ def restore_node(
             return load_store(data, load, node_id, with_users=with_users, workers=workers)
 
     def derive_identity(old: Manifest) -> NodeIdentity:
+        """Build the node's identity, which records from which cluster and log index the new cluster descends."""
         # Count only fully restored log entries as inherited. Otherwise, a snapshot that contains more commands of the
         # last entry would appear to be in the new cluster's lineage.
         last_index = position.last_whole_index
@@ -477,17 +478,21 @@ class SnapshotLoad:
                 loader.load_records(database_id, cluster, cluster_segments, sum_checksums(checksums))
 
     def _exclude_indexes(self, database: Database) -> None:
-        """Remove the excluded indexes from a database definition, in place.
+        """Remove the indexes that this restore excludes from `database`, and from the expected contents of the store.
 
-        The restored store is later compared with the page table rows in `self._rows`, so adjust those too. Recompute
-        the rows for the definition, and drop the excluded indexes' owner pages, which list the record that each
-        DICTIONARY key points to. Both kinds of rows have the pseudo record cluster id DATABASE_PAGE.
+        The restored store is verified against `self._rows`, the digests in the snapshot's page table. That check would
+        fail without two adjustments to the metadata rows (those of the pseudo record cluster DATABASE_PAGE):
+
+        * Page 0 is the database definition. It changes here, so its digests are recomputed.
+        * The other pages list the record that owns each DICTIONARY key. An excluded index's pages are dropped.
         """
         prefix = f"{database.name}/"
-        names = {name.removeprefix(prefix) for name in self.progress.exclusions.indexes if name.startswith(prefix)}
-        if not names:
+        excluded_names = {
+            name.removeprefix(prefix) for name in self.progress.exclusions.indexes if name.startswith(prefix)
+        }
+        if not excluded_names:
             return
-        for index in [index for index in database.indexes if index.name in names]:
+        for index in [index for index in database.indexes if index.name in excluded_names]:
             database.indexes.remove(index)
 
         definition_rows = [
@@ -577,6 +582,10 @@ class RecordLoader(Protocol):
 def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int, *, staging: bool) -> None:
     """Create the `system` database, with one document for each policy and each known repository.
 
+    Coordinators keep their state in this internal database. A snapshot does not contain it, so the backup policies
+    and repositories are restored from the manifest. The node is not running yet, so this function builds the schema
+    and encodes the records itself.
+
     Args:
         loader: must already have loaded the snapshot's databases.
         manifest: provides the policies and the repositories.
@@ -594,18 +603,19 @@ def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: i
         # The existence of this empty class is the marker.
         classes.append((STAGING, "name", []))
 
-    initial = build_new_database(SYSTEM, database_id, importing=False)
+    empty = build_new_database(SYSTEM, database_id, importing=False)
     changes = [change for name, key, _ in classes for change in build_document_class_changes(name, key)]
     database = change_schema(
-        initial.message, changes, next_cluster=initial.next_cluster, next_index=initial.next_index
+        empty.message, changes, next_cluster=empty.next_cluster, next_index=empty.next_index
     ).message
     loader.add_database(database)
 
+    first_version = 1
     for name, _, values in classes:
-        [cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == name)
+        [record_cluster_id] = next(definition.cluster_ids for definition in database.classes if definition.name == name)
         documents = [create(msgspec.structs.asdict(value), class_name=name).create for value in values]
-        records = [keys.RECORD_HEADER.pack(1, document.kind) + document.body for document in documents]
-        loader.load_records(database_id, cluster, _encode_segments(records))
+        records = [keys.RECORD_HEADER.pack(first_version, document.kind) + document.body for document in documents]
+        loader.load_records(database_id, record_cluster_id, _encode_segments(records))
 
 
 def _encode_segments(records: list[bytes]) -> Iterator[PageSegment]:

@@ -92,7 +92,7 @@ class CheckpointReceiver:
     def start(self) -> None:
         """Accept checkpoints. Files from before a restart are kept as long as the sender may resume."""
         self._running = True
-        self._schedule_expiry()
+        self._schedule_staging_cleanup()
 
     async def stop(self) -> None:
         """Cancel the running transfer, but keep the files received so far."""
@@ -123,7 +123,7 @@ class CheckpointReceiver:
         """
         await self._check_sender_and_preempt(sender)
         received = await self._run_in_disk_thread(self._staging.prepare_for_offer, offer)
-        self._schedule_expiry()
+        self._schedule_staging_cleanup()
         _log.info(
             "checkpoint offered",
             sender=sender,
@@ -137,7 +137,9 @@ class CheckpointReceiver:
     async def receive(self, sender: int, chunks: AsyncIterator[StateChunk]) -> None:
         """Receive the missing parts of a checkpoint from node `sender`, and return once it is installed.
 
-        The first chunk is a header that contains Raft's snapshot message. Any running transfer is cancelled.
+        This is how a follower catches up when the leader's log no longer has the entries it needs. The first chunk is
+        a header with Raft's snapshot message. The rest are staged on disk, where they stay for a while after a failure,
+        so that the sender can resume. A new transfer cancels one that is still receiving, but not an installation.
 
         Raises:
             NotLeader: another node is the leader.
@@ -161,12 +163,13 @@ class CheckpointReceiver:
             await asyncio.wait([receiving])
         finally:
             receiving.cancel()
-            if self._receiving is receiving:
+            is_latest_transfer = self._receiving is receiving
+            if is_latest_transfer:
                 self._receiving = None
-            self._schedule_expiry()
+            self._schedule_staging_cleanup()
         if receiving.cancelled():
             raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
-        receiving.result()
+        receiving.result()  # raises if the transfer failed
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
 
         # Refuse the checkpoint if its sender is no longer trusted: it may have found damage during the transfer.
@@ -250,7 +253,7 @@ class CheckpointReceiver:
                 reserve=format_size(reserve + needed_bytes),
             )
 
-    def _schedule_expiry(self) -> None:
+    def _schedule_staging_cleanup(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
         if not self._running:

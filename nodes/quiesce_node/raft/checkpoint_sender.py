@@ -229,18 +229,21 @@ class CheckpointSender:
             checkpoint.used_at = self._options.monotonic()
 
     async def _stream_checkpoint(self, peer_id: int, checkpoint: OutgoingCheckpoint, message: bytes) -> bool:
-        """Offer a checkpoint to a follower, stream the parts that it is missing, and wait for it to install them.
+        """Send a checkpoint (a copy of the store) to a follower. Return whether the follower installed it.
 
-        `message` is Raft's snapshot message for the checkpoint. Progress is reported to `pacer`, which throttles
-        client writes if they outpace the transfer. Return whether the follower installed the checkpoint. Errors are
-        logged instead of raised.
+        1. Offer the checkpoint. The follower replies with the parts that it has, so a failed transfer can resume.
+        2. Send `message`, Raft's snapshot message, and then the missing parts, within the bandwidth limit.
+        3. Wait for the follower to install it.
+
+        Each step is reported to `pacer`, which throttles client writes if they outpace the transfer. Errors are logged
+        instead of raised, and the checkpoint is normally kept for the next attempt.
         """
         stall_s = self._options.checkpoint_stall_s
         sent_bytes = 0
-        is_delivered = False
+        all_chunks_sent = False
         try:
             address = self._get_address(peer_id)
-            received = await call_peer(
+            already_received = await call_peer(
                 peer_id,
                 address,
                 PeerHello.METHOD_OFFER_STATE,
@@ -249,7 +252,7 @@ class CheckpointSender:
                 ReceivedState,
                 timeout_s=stall_s,
             )
-            missing_bytes = await asyncio.to_thread(count_missing_bytes, checkpoint.directory, received)
+            missing_bytes = await asyncio.to_thread(count_missing_bytes, checkpoint.directory, already_received)
             self.pacer.begin_attempt(
                 peer_id, checkpoint.checkpoint_id, store_bytes=checkpoint.total_bytes, missing_bytes=missing_bytes
             )
@@ -259,17 +262,20 @@ class CheckpointSender:
                     message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
                 )
                 await call.send(StateChunk(header=header), timeout_s=stall_s)
-                chunks = read_missing_chunks(checkpoint.directory, self._options.checkpoint_chunk_bytes, received)
+                chunks = read_missing_chunks(
+                    checkpoint.directory, self._options.checkpoint_chunk_bytes, already_received
+                )
                 while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
                     # Wait for earlier chunks before reserving this one, so that a transfer that is cancelled while
-                    # waiting uses none of the bandwidth limit. Reserving 0 bytes just returns the remaining delay.
-                    await asyncio.sleep(self._throttle.reserve_bytes(0))
+                    # waiting uses none of the bandwidth limit.
+                    earlier_chunks_delay_s = self._throttle.reserve_bytes(0)
+                    await asyncio.sleep(earlier_chunks_delay_s)
                     self._throttle.reserve_bytes(len(chunk.data))
                     await call.send(chunk, timeout_s=stall_s)
                     sent_bytes += len(chunk.data)
                     self.pacer.record_sent(peer_id, len(chunk.data))
 
-                is_delivered = True
+                all_chunks_sent = True
                 self._on_delivered(peer_id)
                 self.pacer.begin_installation(peer_id)
                 try:
@@ -284,7 +290,7 @@ class CheckpointSender:
                 # A later checkpoint may also be small enough to fit, if data is dropped in the meantime.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)
-            elif is_delivered and is_error(error, reasons.node_overloaded) and checkpoint.active_transfers == 1:
+            elif all_chunks_sent and is_error(error, reasons.node_overloaded) and checkpoint.active_transfers == 1:
                 # At this stage, the error means that the follower did not install the complete checkpoint. It may be
                 # damaged, and no other transfer is using it, so make the next attempt create a new one.
                 await self._remove_checkpoint(checkpoint)

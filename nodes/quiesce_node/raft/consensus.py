@@ -344,12 +344,14 @@ class Consensus:
     ) -> Sequence[Outcome]:
         """Admit a proposal, queue it for the Raft thread, and wait until it is applied. Return one outcome per command.
 
-        While the proposal is pending, it counts against the caller's (`principal`) fair share of `proposal_bytes`.
-        For a membership change, `membership_event` is queued instead of the proposal itself.
+        Admission bounds the backlog: each pending proposal holds a slot in the `proposal_bytes` pool, which raises
+        NodeOverloaded if the caller (`principal`) exceeds its fair share. Once the proposal is applied, its outcomes
+        arrive through the future in `_outcome_futures`. For a membership change, `membership_event` is queued instead
+        of the proposal itself.
         """
         if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
-        proposal_id, data, commands = proposal
+        proposal_id, data, command_count = proposal
         size = len(data)
         if size > _MAX_COMMAND_BYTES:
             raise BatchTooLarge(size=size, unit="bytes", limit=_MAX_COMMAND_BYTES)
@@ -357,18 +359,18 @@ class Consensus:
         if self._abandoned_slots:
             self._release_abandoned_slots()
         # The minimum charge per command makes the byte limit also bound the number of pending commands.
-        amount = max(size, commands * self._min_command_bytes)
+        charged_bytes = max(size, command_count * self._min_command_bytes)
         if not self.proposal_bytes.get_held(principal):
             # Cap the charge for a first proposal, so that the largest write fits while another user holds a full share.
-            amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
-        slot = self.proposal_bytes.acquire(principal, amount)
+            charged_bytes = min(charged_bytes, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
+        slot = self.proposal_bytes.acquire(principal, charged_bytes)
         self.state_transfers.pacer.record_write(size)
 
         # This count is compared with the Raft thread's `processed_commands`, which excludes membership changes.
         if membership_event is None:
-            self._enqueued_commands += commands
-        outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
-        self._outcome_futures[proposal_id] = outcomes
+            self._enqueued_commands += command_count
+        outcomes_future: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
+        self._outcome_futures[proposal_id] = outcomes_future
         self._next_proposals.append(membership_event or proposal)
         if len(self._next_proposals) == 1:
             # Defer to the next event loop iteration, so that concurrent proposals share a log entry.
@@ -376,13 +378,14 @@ class Consensus:
 
         try:
             async with asyncio.timeout(timeout_s):
-                return await outcomes
+                return await outcomes_future
         except TimeoutError as error:
             raise DeadlineExceeded(operation="The proposal", seconds=f"{timeout_s:g}") from error
         finally:
             del self._outcome_futures[proposal_id]
-            if outcomes.cancelled():
-                # The caller gave up, but the proposal may still be queued, so its slot is released later.
+            if outcomes_future.cancelled():
+                # The caller gave up, but the proposal may still be queued. Keep its slot until the Raft thread has
+                # processed all the commands that have been enqueued so far.
                 self._abandoned_slots.append((self._enqueued_commands, slot))
             else:
                 slot.release()
@@ -515,8 +518,9 @@ class Consensus:
 
         This posts the request to the Raft thread, then polls the Raft status until the transfer succeeds or fails.
 
-        `leaving` means that this node is shutting down. The call then returns as soon as the node has stepped down,
-        and gives up if the link to `target` fails, because no successor is ever elected if all nodes are stopping.
+        `leaving` means that this node is shutting down. If all nodes are stopping, no successor will ever be elected,
+        so the call does not wait for one. It returns `target` as soon as this node has stepped down, and gives up if
+        the link to `target` fails during the call.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader, or it lost leadership and there is no new leader.
@@ -533,7 +537,7 @@ class Consensus:
         if target == self.node_id:
             return target
 
-        term = node.status.term
+        initial_term = node.status.term
         requested = False
 
         def request_transfer() -> None:
@@ -554,7 +558,7 @@ class Consensus:
             is_leader = status.role == NODE_ROLE_LEADER
             if leaving and not is_leader:
                 return target
-            if not is_leader and status.term == term:
+            if not is_leader and status.term == initial_term:
                 # No other node has started a term. This node stepped down because it lost contact with the majority.
                 raise NoLeader
 

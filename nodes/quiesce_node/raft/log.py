@@ -548,10 +548,14 @@ class LogRetention:
         match_indexes: Mapping[int, int],
         resume_indexes: Sequence[int] = (),
     ) -> Sequence[CompactionLimit]:
-        """Return three alternative limits. The caller may compact the log as far as any one of them allows.
+        """Decide how much of the Raft log may be deleted, trading its size against the needs of lagging followers.
 
-        Normally, the log keeps every entry that a follower or a checkpoint needs. As it grows, it first stops
-        retaining entries for checkpoints, and then for followers too.
+        A follower that needs a deleted entry must be sent a checkpoint, which is a copy of the whole store. The result
+        is three limits, and the caller may compact as far as any one of them allows:
+
+        1. Beyond `keep_bytes` of log, delete the entries that no follower or outgoing checkpoint needs.
+        2. Beyond `checkpoint_hold_bytes`, also delete the entries that only outgoing checkpoints need.
+        3. Beyond `hold_bytes`, delete any entries that are durable in this node's store.
 
         Args:
             durable_index: the last index that is durable in the store of this node.
@@ -563,22 +567,23 @@ class LogRetention:
             # On a nearly full disk, keep no entries for absent nodes. They can catch up by state transfer instead.
             resume_indexes = ()
 
+        last_compacted_index = first_index - 1
         # `_installed` maps a follower to the log index of the checkpoint it received, after which it needs the log.
         # Forget followers that are unreachable, have acknowledged their checkpoint, or can no longer continue from it.
         self._installed = {
-            peer: index
-            for peer, index in self._installed.items()
-            if match_indexes.get(peer, index) < index and index >= first_index - 1
+            peer: checkpoint_index
+            for peer, checkpoint_index in self._installed.items()
+            if match_indexes.get(peer, checkpoint_index) < checkpoint_index and checkpoint_index >= last_compacted_index
         }
         # Ignore followers that need already compacted entries, because they cannot catch up from the log anyway.
-        follower_indexes = [match_index for match_index in match_indexes.values() if match_index >= first_index - 1]
-        catch_up_index = min([durable_index, *resume_indexes, *self._installed.values(), *follower_indexes])
+        follower_indexes = [index for index in match_indexes.values() if index >= last_compacted_index]
+        slowest_replica_index = min([durable_index, *resume_indexes, *self._installed.values(), *follower_indexes])
 
         options = self._options
         # Each limit allows dropping entries up to `max_index`, provided that `keep_bytes` of log remain.
         return (
-            CompactionLimit(max_index=min([catch_up_index, *self._checkpoints]), keep_bytes=options.keep_bytes),
-            CompactionLimit(max_index=catch_up_index, keep_bytes=options.checkpoint_hold_bytes),
+            CompactionLimit(max_index=min([slowest_replica_index, *self._checkpoints]), keep_bytes=options.keep_bytes),
+            CompactionLimit(max_index=slowest_replica_index, keep_bytes=options.checkpoint_hold_bytes),
             CompactionLimit(max_index=durable_index, keep_bytes=options.hold_bytes),
         )
 

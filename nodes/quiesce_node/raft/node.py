@@ -334,10 +334,11 @@ class RaftNode:
             self._deliver_committed_entries()
 
     def _handle_ready(self, ready: Ready) -> None:
-        """Process one batch of output from the core: persist its entries and hard state, and send its messages.
+        """Carry out one batch of work from the Raft core, which does no I/O: write to the log, and send messages.
 
-        A leader's messages are normally sent before the fsync, so that the followers write in parallel. There are two
-        exceptions:
+        This follows raft-rs's cycle: handle `ready`, call `advance`, and handle the follow-up work (`light_ready`).
+        A leader's messages are normally sent before the fsync, so that the followers write in parallel. The fsync
+        comes first in two cases:
 
         * `commit_first`: the messages announce a committed membership change. A node shuts down when it learns of
           its removal, so this node must not forget the commit in a crash.
@@ -514,6 +515,7 @@ class RaftNode:
         self._installing = True
 
         def finish_installation(is_installed: bool) -> None:
+            """Bring Raft in line with the new store. The entries up to `index` will never be applied here."""
             self._installing = False
             if is_installed:
                 self._delivered = max(self._delivered, index)

@@ -84,9 +84,10 @@ def recover_raft_state(
 
     try:
         store_index, _ = state.applied
-        if store_index > recovered.last_position.index > 0:
-            # The store is ahead of the log. Either a crash interrupted a state transfer, or the log was truncated
-            # exactly at a record boundary. Acknowledged entries may be missing, so make the node delay its vote.
+        is_store_ahead_of_log = store_index > recovered.last_position.index > 0
+        if is_store_ahead_of_log:
+            # Either a crash interrupted a state transfer, or the log was truncated exactly at a record boundary. The
+            # marker delays this node's vote: without entries that it acknowledged, it could elect an outdated leader.
             mark_tail_lost(directory, options.disk)
         applied = log.state.base.index
         if options.has_store:
@@ -277,37 +278,44 @@ def _read_old_segment(path: Path, disk: Disk) -> bytes:
 def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], store_path: str) -> int:
     """Make the log consistent with `applied`, the store's last (index, term). Return the index to resume from.
 
-    A received checkpoint is installed in the store before it is recorded in the log. So if the store is ahead of the
-    log, the node crashed in between, and the log is reset to start after the store's position.
+    The log and the store are written separately, so they can disagree at startup. There are four cases:
+
+    * The store is behind the log's base (the position before its first entry): an error, unless both are new.
+    * The log contains the store's last entry: resume from there.
+    * The log committed a different entry at that index: the two do not belong together.
+    * The store is ahead: the node crashed after installing a received checkpoint, but before recording it in the
+      log. The log is emptied, on disk and in `recovered`, and restarts at the store's position.
 
     Raises:
         DamagedLog: the store has applied a different entry than the log has committed.
         DamagedStore: the log no longer contains the entries that the store needs next.
     """
     state = recovered.log.state
-    index, term = applied
-    if index < state.base.index:
+    store_index, store_term = applied
+    if store_index < state.base.index:
         # An empty store is the state at INITIAL_INDEX.
-        if index == 0 and state.base.index <= INITIAL_INDEX:
+        if store_index == 0 and state.base.index <= INITIAL_INDEX:
             return state.base.index
-        detail = f"it is at log index {index}, but the log starts after index {state.base.index}"
+        detail = f"it is at log index {store_index}, but the log starts after index {state.base.index}"
         raise DamagedStore(path=store_path, detail=detail)
 
     hard_state = state.hard_state
-    if recovered.get_term_at(index) == term:
+    if recovered.get_term_at(store_index) == store_term:
         # The normal case. The stored commit index may be stale, but an applied entry must have been committed.
-        if index > hard_state.commit:
-            recovered.log.state = replace(state, hard_state=hard_state._replace(commit=index))
-        return index
-    if index <= hard_state.commit:
-        detail = f"entry {index} has term {recovered.get_term_at(index)}, but the store applied it with term {term}"
+        if store_index > hard_state.commit:
+            recovered.log.state = replace(state, hard_state=hard_state._replace(commit=store_index))
+        return store_index
+    if store_index <= hard_state.commit:
+        log_term = recovered.get_term_at(store_index)
+        detail = f"entry {store_index} has term {log_term}, but the store applied it with term {store_term}"
         raise build_damaged_log_error(recovered.log.active_path, 0, detail)
 
     # The store is ahead of the log. A vote from an older term does not carry over to the store's term.
-    new_hard_state = hard_state if hard_state.term >= term else HardState(term=term, vote=0, commit=0)
-    recovered.log.reset(replace(state, hard_state=new_hard_state._replace(commit=index), base=LogPosition(index, term)))
+    new_hard_state = hard_state if hard_state.term >= store_term else HardState(term=store_term, vote=0, commit=0)
+    new_hard_state = new_hard_state._replace(commit=store_index)
+    recovered.log.reset(replace(state, hard_state=new_hard_state, base=LogPosition(store_index, store_term)))
     recovered.entries.clear()
-    return index
+    return store_index
 
 
 def build_damaged_log_error(path: Path, offset: int, detail: str) -> QuiesceError:
@@ -446,28 +454,32 @@ class _LogReplay:
             del self.entries[: base_index - self.entries[0].index + 1]
 
     def validate_final_state(self, path: Path, offset: int) -> LogState:
-        """Check that the replayed log is usable, and return its state.
+        """Return the log's state after all segments were replayed, or raise if the node cannot safely start from it.
 
-        If committed entries were lost, the base (the position before the first entry) is moved past them, as if they
-        had been compacted. `path` and `offset` locate the end of the log, for error messages.
+        Replay skips damaged records, and keeps the error in `self.damage`. Losing committed entries is tolerable: the
+        base (the position before the first entry) moves past them, as if they had been compacted. Losing any other
+        entry is not, because this node may have acknowledged it.
+
+        Entries up to the base are dropped from `self.entries`. `path` and `offset` locate the log's end, for errors.
 
         Raises:
             DamagedLog: uncommitted entries may have been lost, or the commit index lies outside the log.
         """
         state = replace(self.state, hard_state=self.hard_state, last_index=0)
         if self.damage is not None and self.is_end_unknown:
-            # No entry follows the damage, so it is harmless only if the store has applied the whole log. The latest
-            # state record shows where the log ended (`last_index`), and `applied` is the store's position, if known.
-            applied = self.applied
-            if applied is None:
+            # No entry follows the damage, so it is harmless only if the store has applied the whole log.
+            store_position = self.applied
+            if store_position is None:
                 raise self.damage
-            has_applied_whole_log = applied.index > 0 and applied.index == self.state.last_index
-            if not has_applied_whole_log or applied.term > self.hard_state.term:
+            recorded_log_end = self.state.last_index
+            has_applied_whole_log = store_position.index > 0 and store_position.index == recorded_log_end
+            if not has_applied_whole_log or store_position.term > self.hard_state.term:
                 raise self.damage
-            return replace(state, base=applied, hard_state=self.hard_state._replace(commit=applied.index))
+            return replace(state, base=store_position, hard_state=self.hard_state._replace(commit=store_position.index))
 
         self._drop_entries_through(state.base.index)
         if self.entries and self.entries[0].index != state.base.index + 1:
+            # There is a gap before the intact entries. A new base can be found only if the gap is committed.
             detail = f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"
             self.damage = self.damage or build_damaged_log_error(path, offset, detail)
             if (base := self._find_base_after_damage()) is None:

@@ -181,13 +181,16 @@ class ReplicaMonitor:
     def _build_verdict(self) -> RecordVerificationRequest | None:
         """Return a request that marks this node as diverged or clears that mark, or None if no change is needed.
 
-        A marked node serves no reads. A voter marks itself if its data differs from the majority's, or if its scrub
-        found damage, unless it is the last voter still serving. It clears the mark once it is healthy and matches.
+        A marked node serves no reads. Each node judges only itself, from the reports that the replicas exchange:
+
+        * A marked node clears its mark once it has no fault and its data matches the majority's.
+        * A voter marks itself if its data differs from the majority's, or if its scrub (the background check of
+          its store) found damage. The last voter still serving never does, so that reads remain possible.
         """
         node_id = self.state.node_id
-        applied = self.state.store.state
-        applied_index, _ = applied.applied
-        diverged_nodes = list_diverged_members(applied)
+        store_state = self.state.store.state
+        applied_index, _ = store_state.applied
+        diverged_nodes = list_diverged_members(store_state)
         replicas = self._collect_reports()
         if node_id in diverged_nodes:
             # Look for a fault now, because the monitor's cached result may predate the entry that marked this node.
@@ -198,12 +201,13 @@ class ReplicaMonitor:
         is_last_serving_voter = set(replicas.voters) <= {node_id, *diverged_nodes}
         if node_id not in replicas.voters or is_last_serving_voter:
             return None
-        request = RecordVerificationRequest(index=applied_index, diverged_nodes=[node_id])
+        mark_request = RecordVerificationRequest(index=applied_index, diverged_nodes=[node_id])
         if replicas.is_outvoted(node_id):
-            return request
+            return mark_request
         # Damage found by the scrub could be a bug that affects all nodes, so only the first node leaves service.
-        request.only_first = True
-        return request if self.scrubber.get_status().damage and not diverged_nodes else None
+        # `only_first` repeats that check when the request is applied, in case several nodes ask at the same time.
+        mark_request.only_first = True
+        return mark_request if self.scrubber.get_status().damage and not diverged_nodes else None
 
     async def _scrub_log_periodically(self) -> None:
         store_scrub_period_s = self.scrubber.get_status().period_ms / 1000

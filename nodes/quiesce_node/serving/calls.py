@@ -162,7 +162,7 @@ class ReadCall:
     retries on another node, and a damaged node repairs itself. A scan fails with NodeOverloaded if its slot is evicted.
     """
 
-    __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope", "_slot")
+    __slots__ = ("_calls", "_cancel_reason", "_cancel_scope", "_context", "_gated", "_scan", "_view_slot")
 
     def __init__(self, calls: ClientCalls, context: Context, *, scan: bool, gated: bool = True) -> None:
         self._calls = calls
@@ -170,9 +170,9 @@ class ReadCall:
         self._scan = scan
         self._gated = gated
         # A timeout without a deadline serves as the cancel scope: `cancel` makes it expire.
-        self._scope = asyncio.timeout(None)
+        self._cancel_scope = asyncio.timeout(None)
         self._cancel_reason = ""
-        self._slot: Slot | None = None
+        self._view_slot: Slot | None = None
 
     @property
     def peer(self) -> str:
@@ -182,8 +182,8 @@ class ReadCall:
     def cancel(self, reason: str = "") -> None:
         """Cancel this read with OutOfService."""
         self._cancel_reason = reason
-        if not self._scope.expired():
-            self._scope.reschedule(asyncio.get_running_loop().time())
+        if not self._cancel_scope.expired():
+            self._cancel_scope.reschedule(asyncio.get_running_loop().time())
 
     async def __aenter__(self) -> float:
         calls = self._calls
@@ -192,36 +192,44 @@ class ReadCall:
             raise calls.build_not_serving_error()
         if self._scan:
             try:
-                self._slot = calls.views.acquire(PRINCIPAL.get(), evict=self.cancel)
+                self._view_slot = calls.views.acquire(PRINCIPAL.get(), evict=self.cancel)
             except QuiesceError:
                 calls.gate.end_read()
                 raise
             calls.scans[self] = time.monotonic()
-        calls.reads.add(self._scope)
-        await self._scope.__aenter__()
+        calls.reads.add(self._cancel_scope)
+        await self._cancel_scope.__aenter__()
         return get_remaining_timeout_s(self._context)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Release the read's resources, and translate a cancellation or disk error into the error for the client."""
+        """Finish a client's read: release what `__aenter__` acquired, and tell the client why it was interrupted.
+
+        The node cancels a read by forcing its `asyncio.Timeout`, which has no deadline, to expire. So a TimeoutError
+        here means "cancelled", for one of two reasons:
+
+        * The read is a scan, and was evicted from the limited pool of store views. Raise that pool's error.
+        * The node stopped serving the read, for example because of a drain. Send the client to another node.
+
+        A disk error also sends the client to another node, after the damage is recorded. Other errors pass through.
+        """
         calls = self._calls
         try:
-            await self._scope.__aexit__(kind, error, trace)
+            await self._cancel_scope.__aexit__(kind, error, trace)
         except TimeoutError:
-            # The scope has no deadline, and expires only to cancel the read. Either the pool of views evicted this
-            # scan, which empties its slot, or the node stopped serving it, for example because of a drain.
-            if self._slot is not None and not self._slot.amount:
-                raise calls.views.build_error(self._slot.principal) from None
+            # Eviction reduces the slot's amount to zero.
+            if self._view_slot is not None and not self._view_slot.amount:
+                raise calls.views.build_error(self._view_slot.principal) from None
             raise calls.build_not_serving_error(self._cancel_reason) from None
         else:
             if isinstance(error, DamagedStore | DiskFailed):
                 raise calls.report_damage(error) from error
         finally:
-            if self._slot is not None:
-                self._slot.release()
+            if self._view_slot is not None:
+                self._view_slot.release()
                 del calls.scans[self]
-            calls.reads.discard(self._scope)
+            calls.reads.discard(self._cancel_scope)
             # The serving gate counts the reads that it admitted, so that a drain can wait for them.
             if self._gated:
                 calls.gate.end_read()

@@ -164,10 +164,11 @@ class ServingControl:
             self.suspend_until_caught_up(f"it has been stuck at log index {applied_index} for {APPLY_STALL_S} s")
 
     def refresh_lease(self) -> None:
-        """Read the drain lease from the applied state, and drain this node or return it to service accordingly.
+        """Stop or resume serving client reads, to match the replicated state.
 
-        Each lease is identified by its epoch. A node that is marked as diverged is drained as if it had a lease, with
-        the placeholder `_DIVERGED_EPOCH`. The change is passed as an event to the gate, which admits client reads.
+        This node is out of service (drained) while the cluster's drain lease is for it, for example during a backup,
+        or while it is marked as diverged from the other replicas. `_epoch` remembers the current cause: the lease's id,
+        `_DIVERGED_EPOCH`, or None while in service. Only a change of cause is sent to the gate that admits reads.
         """
         applied = self._state.store.state
         if get_drained_node_id(applied.lease) != get_drained_node_id(self.lease):
@@ -178,7 +179,8 @@ class ServingControl:
 
         own_lease = self.lease if get_drained_node_id(self.lease) == self._node_id else None
         epoch = own_lease.epoch if own_lease is not None else None
-        if self._node_id in applied.diverged.named_at:
+        is_diverged = self._node_id in applied.diverged.named_at
+        if is_diverged:
             epoch = _DIVERGED_EPOCH
         if epoch == self._epoch:
             return

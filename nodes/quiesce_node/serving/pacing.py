@@ -91,8 +91,12 @@ class ProposalPacer:
     ) -> Result:
         """Call `propose`, after a delay if `user` has used more than a fair share of the applier (is in debt).
 
-        One thread applies the commands of all users, so a heavy user could starve the others. Delayed proposals queue
-        on a per-user lock, `account.turn`.
+        One thread applies the commands of all users, so a heavy user could starve the others. Each user's account is
+        therefore charged for apply time and bytes, and waiting pays off the debt. A proposal takes one of three paths:
+
+        * Normally, it is proposed immediately.
+        * If it only has to queue behind the user's earlier proposals, it takes and releases the `account.turn` lock.
+        * If it had to wait out a debt, or is `alone`, it holds that lock until it is applied and its cost is known.
 
         Args:
             user: the caller's name, or "" if the cluster has no users.
@@ -132,10 +136,10 @@ class ProposalPacer:
             return await self._propose_and_charge(account, propose, size, remaining_s)
 
         # Hold the lock until the proposal completes, even if the caller times out or disconnects first.
-        work = asyncio.ensure_future(self._propose_and_charge(account, propose, size, MAX_OUTCOME_WAIT_S))
-        work.add_done_callback(lambda _: account.turn.release())
-        await wait_for_proposal(work, remaining_s)
-        return work.result()
+        proposal = asyncio.ensure_future(self._propose_and_charge(account, propose, size, MAX_OUTCOME_WAIT_S))
+        proposal.add_done_callback(lambda _: account.turn.release())
+        await wait_for_proposal(proposal, remaining_s)
+        return proposal.result()
 
     async def _wait_for_turn(self, account: _ApplyAccount, size: int, max_delay_s: float) -> bool:
         """Acquire the user's `turn` lock, then sleep while the user is in debt. Return whether it had to sleep.

@@ -192,8 +192,8 @@ def record_write(
         value += owners.SerializeToString(deterministic=True)
     if command.write.statement_continues:
         value += Change(statement_continues=True).SerializeToString()
-        # The write read existing records, so it may have updated some.
     if write_set.previous:
+        # The write read existing records, so it may have updated some.
         value += encode_updated_fields(schema, write_set, budget)
 
     _check_change_size(len(value))
@@ -336,34 +336,36 @@ def _find_dropped_clusters(working: WorkingState) -> set[int]:
 def _describe_altered_database(
     change: Change, old: CompiledSchema, new: CompiledSchema, dropped_clusters: set[int]
 ) -> None:
-    """Record in `change` what was renamed, dropped or published in a database, and whether watchers must rescan it.
+    """Summarize the difference between two definitions of a database in `change`, for watchers of the change log.
 
-    Databases and record clusters are hidden while they are being imported. Publishing makes them visible to clients.
+    Watchers are clients that follow record changes. Besides what was renamed, dropped or published (made visible at
+    the end of an import), this sets two flags for them:
+
+    * `hidden`: nothing that clients can see has changed, so watchers do not receive this change.
+    * `rescan`: records appeared, disappeared or moved without individual changes, so watchers must read them again.
     """
-    described = change.schema
-    described.published = old.importing and not new.importing
-    described.former_name = "" if old.name == new.name else old.name
-    described.dropped_clusters.extend(sorted(dropped_clusters))
+    summary = change.schema
+    summary.published = old.importing and not new.importing
+    summary.former_name = "" if old.name == new.name else old.name
+    summary.dropped_clusters.extend(sorted(dropped_clusters))
 
     kept_clusters = new.clusters.keys() - dropped_clusters
     for cluster in old.definition.clusters:
         if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing:
-            described.published_clusters.append(cluster.id)
+            summary.published_clusters.append(cluster.id)
 
     visible_clusters = {cluster.id for cluster in old.definition.clusters if not cluster.importing}
-    visible_drops = dropped_clusters & visible_clusters
-    affected_classes = {old.owners[cluster_id].name for cluster_id in visible_drops if cluster_id in old.owners}
-    described.dropped_from_classes.extend(sorted(affected_classes))
+    dropped_visible = dropped_clusters & visible_clusters
+    affected_classes = {old.owners[cluster_id].name for cluster_id in dropped_visible if cluster_id in old.owners}
+    summary.dropped_from_classes.extend(sorted(affected_classes))
 
-    # Watchers are clients that follow the change log. They do not see hidden changes, and must read the database
-    # again (rescan) if records appear, disappear or move without individual record changes.
-    change.hidden = new.importing or (not visible_drops and _get_visible_part(old) == _get_visible_part(new))
-    if described.published or described.former_name:
-        described.rescan = True
+    change.hidden = new.importing or (not dropped_visible and _get_visible_part(old) == _get_visible_part(new))
+    if summary.published or summary.former_name:
+        summary.rescan = True
     elif not change.hidden:
-        adds_or_removes_records = bool(visible_drops or described.published_clusters)
-        described.rescan = adds_or_removes_records or moves_records_between_classes(old, new)
-        described.edits.extend(list_schema_edits(old, new))
+        adds_or_removes_records = bool(dropped_visible or summary.published_clusters)
+        summary.rescan = adds_or_removes_records or moves_records_between_classes(old, new)
+        summary.edits.extend(list_schema_edits(old, new))
 
 
 def _get_visible_part(schema: CompiledSchema) -> Database:

@@ -176,8 +176,12 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
 def _apply_write_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
     """Apply a client's write atomically, and return its result or failure.
 
+    Effects are collected in a write set, which is committed only if every operation succeeds. The work is charged to
+    the user either way.
+
     A write that belongs to a session is applied at most once: its outcome is stored, and a retry receives the stored
-    outcome. The work is charged to the user whether or not the write succeeds.
+    outcome. A client can also ask for that outcome with an empty request (an outcome query). A stored failure is then
+    marked as final, to distinguish it from a failure of the query itself.
     """
     request = command.write
     # A throttling error is not stored in the session, so the client can resend the same write.

@@ -125,8 +125,13 @@ def remove_database(working: WorkingState, schema: CompiledSchema) -> None:
 def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: int, *, in_steps: bool) -> Database:
     """Apply a list of schema changes atomically, update the affected records and indexes, and return the definition.
 
-    New indexes are filled immediately, unless `in_steps` is set or filling them would exceed the work budget. In those
-    cases they are only marked as building, and the leader fills them in the background.
+    No other command is applied while this runs, so its work is priced and limited before anything is written:
+
+    1. Compute the new definition, and plan the index work that it requires (`migration`).
+    2. Price the updates to existing indexes, and reject the change if they cost too much.
+    3. Price the filling of new indexes. If it costs too much, or `in_steps` is set, only mark them as building, for
+       the leader to fill in the background.
+    4. Migrate the data, and store the definition.
 
     Raises:
         UnknownDatabase, InvalidSchemaChange, UnknownClass: one of the changes is invalid.
@@ -144,15 +149,15 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     new_schema = CompiledSchema(result.message)
     budget.spent += _check_definition_work(old_schema, new_schema)
 
-    filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
-    _check_no_dangling_edges(old_schema, new_schema, filled_clusters)
-    migration = index_entries.plan_index_changes(old_schema, new_schema, filled_clusters, result.dropped_clusters)
+    nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
+    _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters)
+    migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
 
     # Indexing uses a separate budget that never raises BatchTooLarge, because a smaller request would not help.
-    records_budget = WriteBudget(enforced=True)
-    records_budget.spent = budget.spent
-    _pay_for_existing_indexes(working, new_schema, migration, records_budget)
-    if in_steps or _find_unaffordable_index(working, new_schema, migration.fills, records_budget, checks_keys=True):
+    indexing_budget = WriteBudget(enforced=True)
+    indexing_budget.spent = budget.spent
+    _pay_for_existing_indexes(working, new_schema, migration, indexing_budget)
+    if in_steps or _find_unaffordable_index(working, new_schema, migration.fills, indexing_budget, checks_keys=True):
         _mark_new_indexes_as_building(result)
         migration = migration._replace(fills=[])
 

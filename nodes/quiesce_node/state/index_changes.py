@@ -62,41 +62,41 @@ class IndexChanges:
         self._added.append((index, keys, rids))
 
     def apply_to(self, write_set: WriteSet) -> None:
-        """Add the net index changes to a write set, and check uniqueness.
+        """Turn the index changes collected during a write into entries in `write_set`, and check uniqueness.
 
-        All removals are applied before any additions, so that one record can take a key that another has released.
+        A unique index stores `key -> record id`, and any other index stores `key + record id -> b""`. In the write
+        set, None deletes an entry. All removals come before any additions, so that two records can swap unique keys.
 
         Raises:
             DuplicateKey: a unique key belongs to another record.
         """
-        indexes = write_set.indexes
+        entries = write_set.indexes
         # Each item is (index, keys to add, the record id for each key).
         added = list(self._added)
         # Each item is (unique key, the id of the record that no longer has it).
         released_keys: list[tuple[bytes, bytes]] = []
-        # `old` and `new` are a record's keys in one index before and after the write.
-        for (_, rid), (index, old, new) in self._touched.items():
-            for key in _subtract_keys(old, new):
+        for (_, rid), (index, keys_before, keys_after) in self._touched.items():
+            for key in _subtract_keys(keys_before, keys_after):
                 if index.unique:
                     # Deleted below, after checking that no other record has taken over the key.
                     released_keys.append((key, rid))
                 else:
-                    indexes[key] = None
+                    entries[key] = None
                 if index.is_building:
                     # An online build reads an older checkpoint, which may still yield this entry. The tombstone stops
                     # the build from adding it back.
-                    indexes[tombstone_key(key, rid if index.unique else b"")] = b""
-            new_keys = _subtract_keys(new, old)
-            added.append((index, new_keys, [rid] * len(new_keys)))
+                    entries[tombstone_key(key, rid if index.unique else b"")] = b""
+            added_keys = _subtract_keys(keys_after, keys_before)
+            added.append((index, added_keys, [rid] * len(added_keys)))
 
         if released_keys:
             _release_unique_keys(write_set, released_keys)
-        for index, new_keys, rids in _group_by_index(added):
+        for index, added_keys, rids in _group_by_index(added):
             if index.unique:
-                indexes.update(_claim_unique_keys(write_set, index, new_keys, rids))
+                entries.update(_claim_unique_keys(write_set, index, added_keys, rids))
             else:
                 # A non-unique key ends with the record id, so it cannot conflict and needs no value.
-                indexes.update(dict.fromkeys(new_keys, b""))
+                entries.update(dict.fromkeys(added_keys, b""))
 
 
 def _group_by_index(added: list[_AddedKeys]) -> list[_AddedKeys]:

@@ -260,7 +260,11 @@ class ReplicatedState:
     ) -> None:
         """Apply the commands of the next log entry to the working state, and append awaited outcomes to `outcomes`.
 
-        If a command requires this node to take a checkpoint, its position is left in `_pending_checkpoint` for `apply`.
+        An entry batches several commands. To bound memory use, their effects may be flushed partway through, together
+        with the number of commands done, so that a restart resumes at the next command.
+
+        Two commands need the state as of the end of the entry. For `compare_replicas`, the store's digest is recorded
+        here. For `checkpoint`, the position is left in `_pending_checkpoint`, and the caller takes the checkpoint.
         """
         working = self._working
         commands_done = working.state.commands_applied
@@ -277,6 +281,7 @@ class ReplicatedState:
         if any(command.write.database not in ("", SYSTEM) for command in commands):
             self.last_client_write_s = time.monotonic()
 
+        # A lease's id is its entry's index, so only the first lease request in an entry can be granted.
         follows_lease_request = False
         has_comparison = False
         for number, command in enumerate(commands):

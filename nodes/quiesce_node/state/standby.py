@@ -120,14 +120,14 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
     cursor.CopyFrom(working.state.replication.cursor)
     touched_bytes = 0
     follows_definition = False
-    commands = [list(group) for _, group in groupby(changes, key=_get_position)]
-    for number, command in enumerate(commands):
-        first = command[0]
-        if _get_position(first) <= ChangePosition.from_message(cursor.position):
-            raise _build_mismatch_error(first, "it is out of order")
+    changes_by_command = [list(group) for _, group in groupby(changes, key=_get_position)]
+    for number, command_changes in enumerate(changes_by_command):
+        first_change = command_changes[0]
+        if _get_position(first_change) <= ChangePosition.from_message(cursor.position):
+            raise _build_mismatch_error(first_change, "it is out of order")
         # A change to a database definition reads the store directly, where the unflushed effects of other changes
         # are not visible. It must therefore be the only command replayed in this call.
-        is_definition = first.HasField("schema")
+        is_definition = first_change.HasField("schema")
         if follows_definition or (is_definition and number > 0):
             return False
         if touched_bytes >= _MAX_TOUCHED_BYTES:
@@ -135,20 +135,20 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
             return False
 
         if is_definition:
-            for change in command:
+            for change in command_changes:
                 _apply_definition(working, change, log_index)
             follows_definition = True
-        elif len(command) > 1:
+        elif len(command_changes) > 1:
             # Only a definition command can produce several changes, one per affected database.
-            raise _build_mismatch_error(first, "its command unexpectedly contains several changes")
-        elif first.HasField("account"):
-            _apply_account(working, first.account, log_index)
+            raise _build_mismatch_error(first_change, "its command unexpectedly contains several changes")
+        elif first_change.HasField("account"):
+            _apply_account(working, first_change.account, log_index)
         else:
-            touched_bytes += _apply_records(working, first, log_index)
+            touched_bytes += _apply_records(working, first_change, log_index)
 
-        cursor.position.CopyFrom(first.position)
-        cursor.time_ms = first.time_ms
-        _set_cursor(working, cursor, first)
+        cursor.position.CopyFrom(first_change.position)
+        cursor.time_ms = first_change.time_ms
+        _set_cursor(working, cursor, first_change)
         if not is_definition:
             # A rollback cannot undo the records just written. Move the savepoint here, so that a later failure does
             # not rewind the cursor to before them.
@@ -403,8 +403,14 @@ def _check_record_counts(working: WorkingState, change: Change, primary_counters
 def _build_local_definition(working: WorkingState, old: CompiledSchema, change: Change) -> Database:
     """Convert the primary's definition in a change to the definition that the standby stores.
 
-    Counters are removed, because they are stored separately. The state of index builds also differs: index entries are
-    not archived, so the standby runs its own build after the primary's build has finished.
+    Counters are removed, because they are stored separately. Index builds also differ. The standby does not receive
+    index entries (except for DICTIONARY indexes), so it repeats each build. An index goes through three states:
+
+    1. `build.on_primary` is set: the primary is building it, and the standby waits.
+    2. `build` is present without `on_primary`: the primary has finished, and the standby is building it.
+    3. `build` is absent: the index is complete on both.
+
+    `old` is the standby's current schema. When a DICTIONARY build ends, its cleanup is queued in `working`.
     """
     definition = Database()
     definition.CopyFrom(change.schema.definition)
@@ -414,10 +420,10 @@ def _build_local_definition(working: WorkingState, old: CompiledSchema, change: 
         cluster.records = 0
 
     old_indexes = {index.id: index for index in old.definition.indexes}
-    _, next_index = working.get_next_ids(old.id)
+    _, next_index_id = working.get_next_ids(old.id)
     for index in definition.indexes:
         local_index = old_indexes.get(index.id)
-        existed_before = index.id < next_index
+        existed_before = index.id < next_index_id
         if local_index is None and existed_before and is_updated_by_writes(index):
             raise _build_mismatch_error(change, f"the standby was restored without index `{index.name}`")
         if index.HasField("build"):

@@ -140,8 +140,11 @@ def remove_clusters_from_index(
 def reconcile_with_writes(engine: Engine, index: IndexPlan, entries: dict[bytes, bytes]) -> dict[bytes, bytes | None]:
     """Reconcile one batch of an online index build with the writes since its checkpoint. Return the changes to store.
 
-    `entries` is a non-empty run of consecutive entries from the checkpoint. Later writes take precedence: an entry that
-    a write removed, leaving a tombstone, becomes a deletion, and an entry that is already stored is never overwritten.
+    The build computes `entries` (a non-empty run of consecutive keys) from an old checkpoint, while writes keep
+    updating the same index. The writes are newer, so they take precedence:
+
+    1. A write that removed an entry left a marker key (a tombstone). The entry becomes a deletion (None).
+    2. A key that is already in the index is left as it is, and omitted from the result.
 
     Raises:
         DuplicateKey: a write assigned a unique key to a different record, and this is not a DICTIONARY index.
@@ -203,10 +206,13 @@ def pay_for_entries(
     *,
     checks_keys: bool,
 ) -> Iterator[None]:
-    """Charge `budget` for computing the index entries of stored records, given as (key, value) `rows`.
+    """Price the indexing of existing records (`rows`, as keys and values) by charging `budget`. Nothing is written.
 
-    Yields after each record, so that the caller can stop when the budget is exhausted. With `checks_keys`, each record
-    must also stay within the key limit for writes, because the index would otherwise make it impossible to update.
+    A schema change uses this dry run to find out whether it can afford to update `index`. It yields after each record,
+    so that the caller can stop when the budget is exhausted.
+
+    A write allows fewer index keys per record than a stored record may have. `checks_keys` enforces that lower limit,
+    because the index would otherwise make a record impossible to update.
 
     Raises:
         InvalidDocument: a record has too many keys in this index, or in all indexes of its class.

@@ -298,31 +298,31 @@ class StoreView:
             index_entries.parse_lookup_key(plan, key_json) for key_json in self._iter_with_cpu_limit(keys_json)
         ]
 
-        # Cache the record ids of each key, so that a repeated key does not scan the same tombstones again. A truncated
-        # list is sufficient, because a repeat never returns more records than the first occurrence.
-        known_rids: dict[bytes, list[tuple[int, int]]] = {key: [] for key in self._find_absent_keys(plan, index_keys)}
+        # Scanning past deleted entries is slow, so scan for each key at most once. Absent keys are found in one pass,
+        # and a repeated key reuses its record ids. A truncated list suffices, as a repeat never returns more records.
+        rids_by_key: dict[bytes, list[tuple[int, int]]] = {key: [] for key in self._find_absent_keys(plan, index_keys)}
         matches: list[LookupMatch] = []
-        has_records = False
+        has_any_record = False
         for key in index_keys:
             match = LookupMatch()
             remaining_bytes -= _MATCH_BYTES
-            cached_rids = known_rids.get(key)
-            known_rids[key] = []
+            cached_rids = rids_by_key.get(key)
+            rids_by_key[key] = []
             # Do not assign the generator to a variable: `break` must close it, so that the next key can scan the index.
             for count, rid in enumerate(
                 self._read_stored_rids(plan.unique, key) if cached_rids is None else cached_rids
             ):
-                known_rids[key].append(rid)
-                if count == limit or (has_records and (remaining_bytes <= 0 or self.is_out_of_time())):
+                rids_by_key[key].append(rid)
+                if count == limit or (has_any_record and (remaining_bytes <= 0 or self.is_out_of_time())):
                     match.truncated = True
                     break
                 value = self._read_indexed_record(schema, plan, rid)
                 remaining_bytes -= len(value) + _RECORD_BYTES
-                if has_records and remaining_bytes < 0:
+                if has_any_record and remaining_bytes < 0:
                     match.truncated = True
                     break
                 match.records.append(_decode_record(*rid, value))
-                has_records = True
+                has_any_record = True
             matches.append(match)
         return matches
 
@@ -352,35 +352,37 @@ class StoreView:
         response = ReadRangesResponse(index=self.index)
         limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
         page_bytes = min(max_bytes, _RANGE_PAGE_BYTES)
-        has_records = not request.entries_only
+        wants_records = not request.entries_only
         rid_bytes = keys.ENTRY_RID.size
-        size = _MATCH_BYTES
+        response_bytes = _MATCH_BYTES
         last_key = b""
 
         with closing(self._scan_index_ranges(plan, request)) as rows:
-            for count, (key, entry_value) in enumerate(rows):
+            for scanned, (key, entry_value) in enumerate(rows):
                 # A unique index stores the record id as the value. Other indexes append it to the key.
                 rid = keys.ENTRY_RID.unpack(entry_value if plan.unique else key[-rid_bytes:])
                 cluster, position = rid
                 # One entry beyond the limit is scanned, only to find out whether there is another page.
-                is_visible = count < limit and not schema.is_cluster_importing(cluster)
-                value = self._read_indexed_record(schema, plan, rid) if has_records and is_visible else b""
+                should_return = scanned < limit and not schema.is_cluster_importing(cluster)
+                record = self._read_indexed_record(schema, plan, rid) if wants_records and should_return else b""
 
                 # Count the key twice, because it may also be returned as `continue_after`.
-                size += 2 * len(key) + len(value) + 2 * _RECORD_BYTES
-                is_page_full = count == limit or (count > 0 and (size > page_bytes or self.is_out_of_time()))
+                response_bytes += 2 * len(key) + len(record) + 2 * _RECORD_BYTES
+                is_page_full = scanned == limit or (
+                    scanned > 0 and (response_bytes > page_bytes or self.is_out_of_time())
+                )
                 if is_page_full:
                     response.continue_after = last_key
                     break
-                if size > max_bytes:
+                if response_bytes > max_bytes:
                     raise ReadTooLarge(records=1, limit=max_bytes)
 
                 last_key = key
-                if is_visible:
+                if should_return:
                     entry = response.entries.add(key=key if plan.unique else key[:-rid_bytes])
                     entry.id.cluster, entry.id.position = rid
-                    if has_records:
-                        version, kind, body = keys.split_record(value)
+                    if wants_records:
+                        version, kind, body = keys.split_record(record)
                         response.records.add(cluster=cluster, position=position, version=version, kind=kind, body=body)
         return response
 

@@ -68,16 +68,17 @@ def encode_segment(
 
     if base is not None:
         row = base.row
-        full = base.row.full_frame
-        frame = compress_delta(raw, base.signature, full.digest)
+        base_frame = base.row.full_frame
+        frame = compress_delta(raw, base.signature, base_frame.digest)
         if frame is None:
             raise VersionReused(
                 f"a record in page {row.page} of record cluster {row.cluster} changed without a new version"
             )
         # Estimate the full frame's size from the base's compression ratio, to avoid compressing the entire segment.
-        max_delta_bytes = _MAX_DELTA_FRACTION * len(raw) * full.stored_length / full.raw_length
+        max_delta_bytes = _MAX_DELTA_FRACTION * len(raw) * base_frame.stored_length / base_frame.raw_length
         if len(frame) <= max_delta_bytes:
-            # Verify the round trip. The segment can stand in for its base, because both contain the omitted records.
+            # Verify the round trip without downloading the base. Decoding takes only the unchanged records from the
+            # base, and `raw` contains those too, so it can stand in.
             if decompress(frame, len(raw), raw) != raw:
                 raise reasons.snapshot_unreadable(object="delta", detail="it does not decode to the original data")
             return EncodedSegment(frame, base)

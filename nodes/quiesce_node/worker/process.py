@@ -62,7 +62,8 @@ async def run_worker(
 ) -> Report:
     """Run a worker process to completion, and return its final report. The process is always gone afterwards.
 
-    If the worker is starved of CPU time at idle priority, it is replaced by a new one at the nice value `NICE`.
+    The worker starts at idle priority, so that it does not slow down clients. If a busy node starves it of CPU time,
+    it is replaced by a new worker at the nice value `NICE`. The loop therefore runs at most twice.
 
     Args:
         program: the type of worker.
@@ -91,13 +92,13 @@ async def run_worker(
     start = early_start or start_worker(program, idle=idle, silence_s=silence_s)
     try:
         while True:
-            # `idle` becomes whether the worker actually runs at idle priority.
-            child, idle = await start
+            child, runs_at_idle_priority = await start
             async with contextlib.aclosing(child):
                 child.send_order(task)
-                _log.info(f"{program.name} started", pid=child.pid, priority="idle" if idle else f"nice {NICE}")
+                priority = "idle" if runs_at_idle_priority else f"nice {NICE}"
+                _log.info(f"{program.name} started", pid=child.pid, priority=priority)
                 reader = asyncio.create_task(read_result(child))
-                has_finished = await _supervise(child, reader, choose_order, may_starve=idle)
+                has_finished = await _supervise(child, reader, choose_order, may_starve=runs_at_idle_priority)
                 if has_finished:
                     return reader.result()
                 _log.warning(f"{program.name} is starved of CPU time; restarting at a higher priority", pid=child.pid)

@@ -62,10 +62,14 @@ def find_reusable_content(
     job_started_ms: int | None = None,
     on_index_read: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> ReusableContent:
-    """Find the data that a new snapshot can reuse: a base snapshot, and orphan packs that no manifest references.
+    """Find the data that is already in the repository, so that a new snapshot does not upload it again.
 
-    The preferred base is the newest earlier snapshot of the same cluster that contains the most of the databases.
-    Failing that, a snapshot of another cluster can still save uploads, such as the one this cluster was restored from.
+    Data is stored in pack files, and each finished snapshot has a manifest that lists its packs. There are two sources:
+
+    * The base: preferably the newest earlier snapshot of this cluster that contains the most of the databases.
+      Failing that, a snapshot of another cluster, such as the one that this cluster was restored from.
+    * Orphans: packs that no manifest lists, such as the uploads of an interrupted attempt. Their indexes are
+      downloaded here, to find out what they contain.
 
     Args:
         repository: the destination of the new snapshot.
@@ -79,27 +83,29 @@ def find_reusable_content(
         on_index_read: receives the number of orphan packs indexed so far, and their total.
     """
     stored_packs = repository.list_packs()
-    packs = {pack: info for pack, info in stored_packs.items() if info.name not in excluded_names}
-    own_packs = {
-        pack for pack, info in packs.items() if job_started_ms is not None and info.modified_ms >= job_started_ms
+    allowed_packs = {pack: info for pack, info in stored_packs.items() if info.name not in excluded_names}
+    job_packs = {
+        pack
+        for pack, info in allowed_packs.items()
+        if job_started_ms is not None and info.modified_ms >= job_started_ms
     }
 
     # Collect the packs that may be orphans, and then subtract those that a manifest references.
-    orphan_digests = set(own_packs)
+    orphan_digests = set(job_packs)
     if full:
         base = None
-        manifests = repository.list_snapshots(lambda damage: warn(damage.message())) if own_packs else []
+        manifests = repository.list_snapshots(lambda damage: warn(damage.message())) if job_packs else []
         # Exclude all existing names. Objects are content-addressed, so identical data would otherwise be shared.
-        infos = (*stored_packs.values(), *repository.objects.list_objects(storage.TABLES))
-        excluded_names = {*excluded_names, *(info.name for info in infos)}
+        existing_objects = (*stored_packs.values(), *repository.objects.list_objects(storage.TABLES))
+        excluded_names = {*excluded_names, *(info.name for info in existing_objects)}
     else:
-        pack_sizes = {pack: info.size for pack, info in packs.items()}
+        pack_sizes = {pack: info.size for pack, info in allowed_packs.items()}
         criteria = _BaseCriteria(cluster_id, log_position, database_names)
         manifests, base = _read_manifests_until_base(repository, pack_sizes, criteria, warn)
-        orphan_digests |= _find_packs_after_base(packs, base)
+        orphan_digests |= _find_packs_after_base(allowed_packs, base)
 
     orphan_digests.difference_update(pack.digest for manifest in manifests for pack in manifest.packs)
-    orphans = OrphanPacks(repository, {pack: packs[pack] for pack in orphan_digests}, own_packs, warn)
+    orphans = OrphanPacks(repository, {pack: allowed_packs[pack] for pack in orphan_digests}, job_packs, warn)
     orphans.read_indexes(on_index_read)
     return ReusableContent(base, orphans, excluded_names, warn)
 

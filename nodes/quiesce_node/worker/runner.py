@@ -228,10 +228,11 @@ class CheckpointWorkers:
     async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
         """Start a worker, replacing any running worker of the same type, and yield its reports.
 
-        The worker is supervised by a separate task, so that supervision continues while the caller is not reading.
-        Closing this generator stops the worker. If the worker fails, its error is raised after its last report.
+        A separate asyncio task (`run_to_end`) supervises the worker process and queues its reports, so that supervision
+        continues while the caller is not reading. This generator only drains that queue. Closing it stops the worker.
+        If the worker fails, its error is raised after its last report.
         """
-        task = self._build_task(request)
+        worker_input = self._build_task(request)
         while program in self._running:
             replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
             await self._running[program].stop(replaced)
@@ -251,7 +252,7 @@ class CheckpointWorkers:
 
         async def run_to_end() -> QuiesceError | None:
             try:
-                await self._run_worker(program, task, add_report)
+                await self._run_worker(program, worker_input, add_report)
             except QuiesceError as error:
                 # Return the error instead of raising it, because the caller may no longer be there to retrieve it.
                 return error
@@ -266,7 +267,7 @@ class CheckpointWorkers:
             while (report := await reports.get()) is not None:
                 yield report
         finally:
-            # If the caller left early, this makes the supervising task stop the worker.
+            # The supervising task polls `stop_reason`, so this stops the worker if the caller left early.
             worker.stop_reason = worker.stop_reason or LeaseLost(epoch=request.epoch)
         if (error := worker.task.result()) is not None:
             raise error

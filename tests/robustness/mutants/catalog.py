@@ -560,7 +560,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a restore with the recovery kit reads another repository that was put at its address",
         kill="pytest tests/integration/core/repository/test_recovery_kit.py -k another_repository",
         where="quiesce_core.repository.repository:open_repository",
-        changes={"pinned and protection not in pinned": "False"},
+        changes={"kit_protections and not matches_kit": "False"},
     ),
     Mutant(
         "a-kit-trusts-replayed-slots",

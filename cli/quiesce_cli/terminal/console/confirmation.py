@@ -59,15 +59,17 @@ def _selects_all_records(target: Target) -> bool:
 def describe_statement_loss(statement: Statement, session: ConsoleSession) -> str:
     """Describe the data that a destructive statement would delete or overwrite, for the confirmation prompt.
 
-    An empty string means that nothing would be lost.
+    This only reads the schema, and executes nothing. An empty string means that nothing would be lost.
 
     Raises:
         QuiesceError: the statement refers to an object that does not exist.
     """
     match statement:
         case Let(source=Truncate() | Update() | Delete() as source):
+            # `LET x = DELETE ...` destroys the same data as its inner statement.
             return describe_statement_loss(source, session)
         case DropDatabase(address) if address is not None and address.cluster:
+            # The statement specifies node addresses, which may belong to a different cluster than the session's.
             with Client(address.cluster, timeout=LONG_TIMEOUT_S, **find_credentials(address.cluster)) as client:
                 loss = describe_database_loss(client.raw.get_definition(address.name))
                 return f"{loss} Its cluster is {address.cluster}."

@@ -320,7 +320,7 @@ class Interpreter:
         """
         session = self._session
         name = database.name if database else session.database_name
-        in_use = session.database == name
+        is_open_database = session.database == name
         if database is not None:
             self._warn_ignored_options(database)
 
@@ -332,15 +332,15 @@ class Interpreter:
             # other cluster.
             cluster = database.cluster
             with Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-                if in_use:
+                if is_open_database:
                     # The names match, but it is the same database only if the cluster ids match too. A client learns
                     # its cluster id from its first call, so make one on each client while the database still exists.
                     client.raw.get_definition(name)
                     session.client.raw.get_definition(name)
-                    in_use = client.cluster_id == session.client.cluster_id
+                    is_open_database = client.cluster_id == session.client.cluster_id
                 client.drop_database(name)
 
-        if in_use:
+        if is_open_database:
             session.use_database(None)
         self._output.print_result({"dropped": name, "cluster": cluster}, f"Database '{name}' deleted successfully")
 
@@ -447,7 +447,8 @@ def run_dml_statement(
 ) -> None:
     """Execute a statement that modifies records, and print the new records or the number of affected records.
 
-    If the statement has a RETURN clause, the returned rows are passed to `print_rows`.
+    With a RETURN clause, the returned rows are passed to `print_rows`, followed by the count. Without one, INSERT and
+    CREATE list their new records, and all other statements print only the count.
 
     Raises:
         PartlyApplied: the statement failed after it had changed some records.
@@ -616,7 +617,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     flags = options.lower().split()
     plain = "-plain" in flags
     overwrite = "-overwrite" in flags
-    # -plain and -overwrite are valid only with a file.
+    # -plain and -overwrite (`_SAVE_OPTIONS`) require a file. Any other option must be one of OrientDB's.
     ignored = [option for option in options.split() if not file or option.lower() not in _SAVE_OPTIONS]
     for option in ignored:
         if option.partition("=")[0].lower() not in _BACKUP_OPTIONS:
@@ -629,8 +630,8 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     if file and not overwrite and Path(file).exists():
         raise InvalidRequest(detail=f"`{file}` already exists. Choose another name, or add -overwrite")
 
-    # The session may have switched clusters. This call checks that the database exists there, and lets the client
-    # learn the cluster id.
+    # After CONNECT, the session may use a cluster that the coordinator does not manage, so send the cluster id with the
+    # request. Fetching the schema makes the client learn that id, and checks that the database exists.
     session.fetch_schema()
     backups = connect_coordinator(session.coordinator).backups
     backup = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
@@ -730,25 +731,25 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
         InvalidStatement, InvalidTransaction: the script is not valid. Nothing has been executed.
         QuiesceError: a statement failed. The statements before it have been executed, except for an open transaction.
     """
-    pieces = list(split_script(script))
+    statement_sources = list(split_script(script))
     # Statements are parsed here and again when they run, because a long script's syntax trees would not fit in memory.
-    statements = (parse_statement(piece.text, line=piece.line, column=piece.column) for piece in pieces)
+    statements = (parse_statement(source.text, line=source.line, column=source.column) for source in statement_sources)
     statements_before_exit = takewhile(lambda statement: not isinstance(statement, Exit), statements)
     check_script(map(session.check_statement, statements_before_exit))
 
     # A single statement is instead confirmed when it runs, because the prompt can then show exactly what it destroys.
-    if len(pieces) > 1:
-        output.confirm_change(lambda: describe_script_loss(pieces))
+    if len(statement_sources) > 1:
+        output.confirm_change(lambda: describe_script_loss(statement_sources))
         # The user confirmed the whole script, so do not ask again for each statement.
         output.confirmed = True
 
     interpreter = Interpreter(session, output)
-    for piece in pieces:
-        statement = parse_statement(piece.text, line=piece.line, column=piece.column)
+    for source in statement_sources:
+        statement = parse_statement(source.text, line=source.line, column=source.column)
         try:
             if not interpreter.run(statement):
                 return
         except QuiesceError:
-            if len(pieces) > 1:
-                output.print_message(f"The statement in line {piece.line} failed:")
+            if len(statement_sources) > 1:
+                output.print_message(f"The statement in line {source.line} failed:")
             raise

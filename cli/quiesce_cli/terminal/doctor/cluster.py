@@ -98,6 +98,7 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
     the nodes, an expiring token, and log timestamps that are ahead of the nodes' clocks. `state` contains the node
     statuses that this command fetched directly.
     """
+    # Evaluate the health rules on this machine's view, and keep only what the coordinator did not report.
     reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
     for condition in find_conditions(state):
         # A key is (kind, subject). The empty subject refers to this machine's clock rather than a node's.
@@ -131,7 +132,8 @@ def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: 
     # Log time, the timestamp on Raft entries, follows the majority's clocks but never goes back. The health report
     # omits this problem, because an operator cannot clear it. A `clock_ms` of 0 means that a node reported no clock.
     ahead_ms = min((status.log_time_ms - status.clock_ms for status in state.statuses.values()), default=0)
-    if ahead_ms > _MAX_LOG_TIME_AHEAD_MS and all(status.clock_ms for status in state.statuses.values()):
+    is_ahead_on_every_node = ahead_ms > _MAX_LOG_TIME_AHEAD_MS
+    if is_ahead_on_every_node and all(status.clock_ms for status in state.statuses.values()):
         yield Diagnosis(
             "log time",
             Severity.WARNING,

@@ -84,6 +84,9 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
 
     This machine is checked only if a valid configuration file is given. In that case, the cluster is contacted with
     the daemons' own certificates, and addresses from the files override `cluster` and `coordinator`.
+
+    Two expected failures are downgraded to warnings: an unreachable cluster before this machine's daemons have ever
+    started, and an unreachable coordinator if this machine runs only nodes.
     """
     daemons, findings = _read_daemon_configs(config_files)
     if daemons:
@@ -95,6 +98,7 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
         # A daemon without a node id is a coordinator.
         coordinator = next((daemon.listen for daemon in daemons if not daemon.node_id), coordinator)
 
+    # `report` lists the cluster's problems. `state` contains the node statuses as fetched from this machine.
     report, state = asyncio.run(read_health(cluster, coordinator))
     if state.cluster_error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
         remedy = "This is normal before the first start. Start the nodes."

@@ -53,8 +53,9 @@ def show_status(output: Output, repository: str | None, cluster: str, coordinato
     status page, the metrics and the webhook.
 
     With --repository, the command shows which time ranges can be restored, and exits with 9 if the repository is
-    missing objects or recent writes. This mode does not check whether backups are still running, and only reports
-    corruption that was found earlier. To verify the backup data, use `quiesce repository check`.
+    missing objects or recent writes. It does not check whether backups are still running. It also does not scan for
+    damage, so it only reports damage that is already known. To verify the backup data, use
+    `quiesce repository check`.
     """
     if repository is not None:
         return _show_recovery_window(output, repository)

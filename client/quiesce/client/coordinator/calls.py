@@ -87,11 +87,15 @@ class CoordinatorDispatcher:
     async def send(self, call: RpcCall[ResponseT], timeout_s: float) -> AsyncGenerator[ResponseT, None]:
         """Send a call to the leading coordinator and yield its responses, waiting at most `timeout_s` for each.
 
-        Failures are retried only until the first response arrives. A coordinator failover is retried for FAILOVER_S,
-        and a repository outage for as long as the client's `repository_wait` allows.
+        Two kinds of failure are retried, each with its own time limit:
+
+        * The backup repository is unreachable or slow: retry for the client's `repository_wait`.
+        * The coordinator is down, overloaded or not the leader: retry for FAILOVER_S, so that another can take over.
+
+        Nothing is retried after the first response, because the caller would receive responses twice.
         """
-        deadline_s = time.monotonic() + FAILOVER_S
-        outage = _RepositoryOutage(self._repository_wait_s)
+        failover_deadline_s = time.monotonic() + FAILOVER_S
+        repository_outage = _RepositoryOutage(self._repository_wait_s)
         # Whether an earlier attempt may have taken effect even though it failed.
         maybe_applied = False
         has_response = False
@@ -116,13 +120,14 @@ class CoordinatorDispatcher:
                 # The next two errors are safe to retry. A call that already made an unrepeatable change never fails
                 # with RepositoryUnreachable. A snapshot read continues after its timeout, so the retry gets its result.
                 awaits_repository = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
-                if awaits_repository and await outage.wait_before_retry(error):
-                    deadline_s = time.monotonic() + FAILOVER_S
+                if awaits_repository and await repository_outage.wait_before_retry(error):
+                    failover_deadline_s = time.monotonic() + FAILOVER_S
                     continue
 
                 if isinstance(error, CoordinatorNotLeader):
                     awaits_leader = True
-                if time.monotonic() >= deadline_s or not self._can_retry(address, call, error, awaits_leader):
+                if time.monotonic() >= failover_deadline_s or not self._can_retry(address, call, error, awaits_leader):
+                    # If an attempt may have taken effect, the error must not claim that nothing was changed.
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):
                         raise
                 if call.idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error):

@@ -239,32 +239,33 @@ class AsyncJobClient(ServiceClient):
     async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[models.JobProgress, None]:
         """Send a call that starts or watches a job, and yield the job's progress.
 
-        If the stream breaks with a transient error while the job is running, reattach with Jobs.Watch, possibly on
-        another coordinator. Give up after FAILOVER_S without an update.
+        A job outlives the stream that reports on it. So if the stream breaks with a transient error while the job is
+        running, reattach with Jobs.Watch, possibly on another coordinator. Give up after FAILOVER_S without an update.
         """
         # Empty before the job starts and after it finishes. An error at those times comes from the request or from
         # the job itself, and is not retried here.
         running_job_id = ""
         # When the current outage began, or 0 while connected.
-        disconnected_s = 0.0
+        outage_started_s = 0.0
         # All events so far. A new stream repeats earlier events, which the caller must not see twice.
-        events: list[JobEvent] = []
+        seen_events: list[JobEvent] = []
         while True:
             try:
                 async with contextlib.aclosing(self._stream(call)) as stream:
                     async for update in stream:
                         if update.HasField("job"):
                             running_job_id = update.job.id if update.job.state == JOB_STATE_RUNNING else ""
-                        disconnected_s = 0.0
-                        _merge_and_deduplicate_events(update, events)
+                        outage_started_s = 0.0
+                        _merge_and_deduplicate_events(update, seen_events)
                         yield models.JobProgress.from_proto(update)
                 return
             except QuiesceError as error:
                 # A job also survives a brief cluster outage, during which the coordinator cannot read its state.
                 is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
                 now_s = time.monotonic()
-                disconnected_s = disconnected_s or now_s
-                if not running_job_id or not is_transient or now_s - disconnected_s >= FAILOVER_S:
+                outage_started_s = outage_started_s or now_s
+                has_waited_too_long = now_s - outage_started_s >= FAILOVER_S
+                if not running_job_id or not is_transient or has_waited_too_long:
                     # Report that the job is still running. If all coordinators are lost, keep the original error,
                     # because it shows callers where the problem is.
                     job_continues = bool(running_job_id) and not isinstance(error, COORDINATOR_LOST)

@@ -290,40 +290,41 @@ class ServedDatabase:
         return self._pages
 
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[records_pb2.Record]]:
-        """Yield the records of the given pages, in batches that never span two pages. See `PointDatabase.read_pages`.
+        """Fetch snapshot pages from the coordinator, and yield their records in batches that never span two pages.
 
-        A response may stop in the middle of a page. The next request then starts with that page, and skips the records
-        that were already received.
+        Each request asks for several pages, but the response may stop in the middle of one. For example, if pages A
+        and B have 100 records each and 130 arrive, this yields batches of 100 and 30, and the next request starts
+        at B with `skip=30`. See also `PointDatabase.read_pages`.
         """
         unrequested = iter(pages)
-        pending = deque[PageSummary]()
+        unfinished_pages = deque[PageSummary]()
         # The number of records of the first pending page that were already yielded.
         page_offset = 0
         # Start small and double with each request, so that a query that stops early fetches little data.
-        page_count = _FIRST_PAGES
+        pages_per_request = _FIRST_PAGES
         while True:
-            pending += islice(unrequested, page_count - len(pending))
-            if not pending:
+            unfinished_pages += islice(unrequested, pages_per_request - len(unfinished_pages))
+            if not unfinished_pages:
                 return
-            requested = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in pending]
+            requested = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in unfinished_pages]
             call = rpc.SnapshotRecords.ReadPages(pages=requested, skip=page_offset)
             records = self._call(call).records
             if not records:
-                page_id = (pending[0].cluster, pending[0].page)
+                page_id = (unfinished_pages[0].cluster, unfinished_pages[0].page)
                 raise QuiesceError(detail=f"the coordinator returned no records for page {page_id}")
 
             # The response is a flat list. Split it at the page boundaries, using each page's record count.
             start = 0
             while start < len(records):
-                remaining_in_page = pending[0].records - page_offset
+                remaining_in_page = unfinished_pages[0].records - page_offset
                 batch = records[start : start + remaining_in_page]
                 start += len(batch)
                 page_offset += len(batch)
-                if page_offset == pending[0].records:
-                    pending.popleft()
+                if page_offset == unfinished_pages[0].records:
+                    unfinished_pages.popleft()
                     page_offset = 0
                 yield batch
-            page_count = min(2 * page_count, _MAX_PAGES)
+            pages_per_request = min(2 * pages_per_request, _MAX_PAGES)
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[records_pb2.Record]:
         """Return the records in the given order, omitting any that do not exist. See `PointDatabase.get_records`."""

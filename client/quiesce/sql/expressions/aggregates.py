@@ -171,6 +171,8 @@ def group_rows(
 ) -> Iterator[RowGroup]:
     """Group the rows in memory, compute their aggregates, and yield the groups in order of first appearance.
 
+    This implements GROUP BY. A group keeps only its first row and one accumulator per aggregate, such as a running sum.
+
     Args:
         rows: each row, paired with its hashable group key and one input value per aggregate.
         aggregate_columns: for each aggregate, its function name and the internal field name of its result.
@@ -188,20 +190,20 @@ def group_rows(
             group = (first_row, [_start_aggregate(name) for name, _ in aggregate_columns])
             groups[key] = group
 
-        _, aggregates = group
-        for aggregate, value in zip(aggregates, values, strict=True):
+        _, accumulators = group
+        for accumulator, value in zip(accumulators, values, strict=True):
             # An aggregate that collects values returns the items that it keeps, which count toward the memory limit.
-            retained_items = aggregate.add(value)
+            retained_items = accumulator.add(value)
             if retained_items is not None:
                 meter = SizeMeter()
                 meter.count_value(retained_items)
                 size_bytes += meter.computed_bytes + len(retained_items) * _COLLECTED_ITEM_BYTES
                 check_memory(len(groups), size_bytes)
 
-    for row, aggregates in groups.values():
+    for row, accumulators in groups.values():
         results = {
-            column: aggregate.compute_result()
-            for (_, column), aggregate in zip(aggregate_columns, aggregates, strict=True)
+            column: accumulator.compute_result()
+            for (_, column), accumulator in zip(aggregate_columns, accumulators, strict=True)
         }
         yield RowGroup(row, results, row.size, row.variables)
 

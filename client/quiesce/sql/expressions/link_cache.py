@@ -164,10 +164,15 @@ class LinkCache:
     def _compute_batch(self, batch: Sequence[Item], compute: Callable[[Item], Result]) -> Iterator[tuple[Item, Result]]:
         """Yield each item with its result, in order, fetching linked records in as few requests as possible.
 
-        `compute` raises LinkCacheMiss when it follows a link to an uncached record, whose id is then added to
-        `_missing_rids`. Each round tries the unfinished items, yields the results that are next in order, and fetches
-        all the missing records together. If they do not fit in the cache, the remaining items are computed one per
-        round in read-through mode, where a miss fetches the record immediately instead of raising.
+        Evaluating `city.name` row by row would take one request per city. Instead, each round has three steps:
+
+        1. Try the unfinished items. When `compute` follows a link to an uncached record, this cache adds the id to
+           `_missing_rids` and aborts that item with LinkCacheMiss.
+        2. Yield the results that are next in order. Later ones stay buffered.
+        3. Fetch all the missing records together, so that the aborted items get further in the next round.
+
+        If the records overflow the cache, the remaining items are computed one per round in read-through mode, where
+        a miss fetches the record immediately instead of raising.
         """
         next_index = 0
         # Results that have not been yielded yet, with their sizes, by item index.
@@ -184,6 +189,7 @@ class LinkCache:
                 # Limit the memory of buffered results, but always try the next item, to guarantee progress.
                 if index > next_index and buffered_bytes > COMPUTED_BYTES:
                     break
+                # `compute` adds the size of the values that it creates to this shared meter.
                 self._meter.computed_bytes = 0
                 try:
                     buffered[index] = compute(batch[index]), self._meter.computed_bytes

@@ -204,12 +204,13 @@ def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
             quotient = _EXACT.normalize(_EXACT.divide_int(left, right))
             if quotient:
                 exponent = min(exponent, int(quotient.as_tuple().exponent))
-            quotient = _EXACT.quantize(quotient, Decimal((0, (1,), exponent)))
+            quotient_last_place = Decimal((0, (1,), exponent))  # 10 ** exponent
+            quotient = _EXACT.quantize(quotient, quotient_last_place)
             return _EXACT.subtract(left, _EXACT.multiply(quotient, right))
         case _:
-            # Division keeps the scale of the left operand, as BigDecimal.divide does.
-            scale = Decimal((0, (1,), int(left.as_tuple().exponent)))
-            return _EXACT.divide(left, right).quantize(scale, ROUND_HALF_UP, _EXACT)
+            # Division keeps the scale of the left operand, as BigDecimal.divide does: 1.00 / 3 is 0.33.
+            left_last_place = Decimal((0, (1,), int(left.as_tuple().exponent)))
+            return _EXACT.divide(left, right).quantize(left_last_place, ROUND_HALF_UP, _EXACT)
 
 
 def compute_average(total: Any, count: int) -> Any:

@@ -32,6 +32,9 @@ class LikePattern:
         The matcher's state has bit n set if the text so far matches the first n pattern characters, not counting `%`.
         A matching literal or `?` advances a bit by one position, and `%` keeps it in place. The text matches if
         `_final_bit` is set at the end. Wildcards do not match line breaks.
+
+        For `a%b`, the state starts at bit 0. Reading `a` moves it to bit 1, where `%` keeps it set. Reading `b` then
+        sets bit 2, the final bit. All partial matches advance together, so matching never has to backtrack.
         """
         pattern = to_lower_case(pattern)
         # Used to reject most texts with a quick substring search.

@@ -156,10 +156,10 @@ class _IndexChooser:
         """
         candidates = []
         for index in self._indexes:
-            columns = self._build_columns(index, condition)
+            columns = self._build_field_ranges(index, condition)
             if columns[0] is None or self._omits_records(index, columns):
                 continue
-            if index_ranges := self._combine_columns(index, columns):
+            if index_ranges := self._combine_field_ranges(index, columns):
                 candidates.append(index_ranges)
         candidates.sort(key=lambda candidate: (candidate.selectivity, candidate.has_whole_keys))
         best = candidates[-1:]
@@ -203,49 +203,59 @@ class _IndexChooser:
     ) -> IndexOrder | None:
         """Return how to read an index in ORDER BY order, or None if the index cannot provide that order.
 
-        The sort fields may start in the middle of a composite index, if WHERE fixes every earlier field to a single
-        value. For example, an index on (a, b) serves `WHERE a = 1 ORDER BY b`.
+        This lets a query with LIMIT stop early. For example, an index on (a, b) serves `WHERE a = 1 ORDER BY b`.
+        There are three requirements:
 
-        `columns` holds the key ranges that WHERE allows for each index field, or None for an unrestricted field.
+        1. WHERE fixes each index field before the first sort field to a single value.
+        2. From there, at least one index field sorts the way ORDER BY does.
+        3. The index contains every matching record, except possibly those that sort last.
+
         Reasons for rejecting the index are recorded in `problems`, for EXPLAIN.
         """
         fields: list[Expression] = [Field(index_field.name) for index_field in index.fields]
         if order_by[0].expression not in fields:
             return None
-        first = fields.index(order_by[0].expression)
+        sort_start = fields.index(order_by[0].expression)
         descending = order_by[0].descending
-        columns = self._build_columns(index, where)
-        if not all(column and len(column) == 1 and is_single_value(column[0]) for column in columns[:first]):
+        # The key ranges that WHERE allows for each index field, or None for an unrestricted field.
+        ranges_by_field = self._build_field_ranges(index, where)
+        if not all(
+            ranges and len(ranges) == 1 and is_single_value(ranges[0]) for ranges in ranges_by_field[:sort_start]
+        ):
             self.problems[index.name] = "to use its order, each earlier field of the index must equal one value"
             return None
 
-        # Find the run of index fields, from `first` up to `end`, that matches ORDER BY.
-        end = first
-        for field, index_field, ordering in zip(fields[first:], index.fields[first:], order_by, strict=False):
+        # Find the run of index fields that matches ORDER BY.
+        sort_end = sort_start
+        for field, index_field, ordering in zip(fields[sort_start:], index.fields[sort_start:], order_by, strict=False):
             if ordering != Ordering(field, descending):
                 break
             if problem := self._find_order_problem(index_field):
                 self.problems[index.name] = problem
                 break
-            end += 1
+            sort_end += 1
             if index_field.key_type in FRACTION_KEY_TYPES:
                 # Nearly equal fractions are treated as ties, and the next field is not sorted across them.
                 break
-        if end == first:
+        if sort_end == sort_start:
             return None
 
         # In descending order nulls come last, so an index that skips them still provides the first rows.
-        omits_last_rows = descending and columns[first] is None and _skips_null(index, index.fields[first])
+        omits_last_rows = (
+            descending and ranges_by_field[sort_start] is None and _skips_null(index, index.fields[sort_start])
+        )
         if omits_last_rows:
             # Restrict the field to non-null values, so that `_omits_records` accepts the index.
-            columns[first] = [ALL_VALUES]
-        source = None if self._omits_records(index, columns) else self._combine_columns(index, columns)
+            ranges_by_field[sort_start] = [ALL_VALUES]
+        source = (
+            None if self._omits_records(index, ranges_by_field) else self._combine_field_ranges(index, ranges_by_field)
+        )
         if source is None:
             return None
         if omits_last_rows:
             # That restriction did not come from WHERE, so it must not affect how the index is ranked.
-            source = replace(source, selectivity=Selectivity(has_few_records=False, equal_fields=first, bounds=0))
-        return IndexOrder(source, field_count=end, descending=descending, omits_last_rows=omits_last_rows)
+            source = replace(source, selectivity=Selectivity(has_few_records=False, equal_fields=sort_start, bounds=0))
+        return IndexOrder(source, field_count=sort_end, descending=descending, omits_last_rows=omits_last_rows)
 
     def _find_order_problem(self, index_field: IndexField) -> str | None:
         if index_field.by != IndexField.BY_VALUE:
@@ -256,7 +266,9 @@ class _IndexChooser:
             return "a link that is stored without its type sorts as a string"
         return find_type_problem(index_field, self._class_name, self._schema)
 
-    def _build_columns(self, index: IndexDefinition, condition: Expression | None) -> list[list[KeyInterval] | None]:
+    def _build_field_ranges(
+        self, index: IndexDefinition, condition: Expression | None
+    ) -> list[list[KeyInterval] | None]:
         """Return the allowed key ranges for each index field, with None for a field that is unrestricted."""
         self._builder.problems.clear()
         columns = [self._builder.build_ranges(condition, index_field) for index_field in index.fields]
@@ -275,13 +287,14 @@ class _IndexChooser:
                 return True
         return False
 
-    def _combine_columns(
-        self, index: IndexDefinition, columns: Sequence[list[KeyInterval] | None]
+    def _combine_field_ranges(
+        self, index: IndexDefinition, ranges_by_field: Sequence[list[KeyInterval] | None]
     ) -> IndexRanges | None:
-        """Combine the allowed ranges of each index field (`columns`, None if unrestricted) into composite key ranges.
+        """Combine the allowed ranges of each index field (None if unrestricted) into ranges of whole index keys.
 
-        Leading fields with exact values form key prefixes, and at most one more field adds a range. For example,
-        `a IN [1, 2] AND b > 5` gives two ranges. Returns None if a key would be too long.
+        A key is the concatenation of its fields. Leading fields with exact values therefore form key prefixes, and at
+        most one more field adds a range. For example, `a IN [1, 2] AND b > 5` gives the ranges (1, above 5) and
+        (2, above 5). Returns None if a key would be too long.
 
         The result's selectivity ranks this index against others. It counts the fields with exact values, and the
         bounds (0 to 2) on the next field.
@@ -289,25 +302,25 @@ class _IndexChooser:
         # Start with the empty prefix, which covers the whole index.
         ranges = [build_prefix_range(b"")]
         equal_fields = 0
-        bounds = 0
-        for column in columns:
+        bound_count = 0
+        for field_ranges in ranges_by_field:
             # Each field multiplies the number of ranges. Stopping early is safe, because it only makes them wider.
-            if column is None or (equal_fields and _are_too_many_to_combine(ranges, column)):
+            if field_ranges is None or (equal_fields and _are_too_many_to_combine(ranges, field_ranges)):
                 break
-            ranges = [KeyInterval(prefix + begin, prefix + end) for prefix, _ in ranges for begin, end in column]
-            if not all(map(is_single_value, column)):
-                has_lower_bound = column[0].begin > ALL_VALUES.begin
-                has_upper_bound = column[-1].end < ALL_VALUES.end
-                bounds = has_lower_bound + has_upper_bound
+            ranges = [KeyInterval(prefix + begin, prefix + end) for prefix, _ in ranges for begin, end in field_ranges]
+            if not all(map(is_single_value, field_ranges)):
+                has_lower_bound = field_ranges[0].begin > ALL_VALUES.begin
+                has_upper_bound = field_ranges[-1].end < ALL_VALUES.end
+                bound_count = has_lower_bound + has_upper_bound
                 break
             equal_fields += 1
 
         if any(max(len(begin), len(end)) > MAX_KEY_BYTES for begin, end in ranges):
             self.problems[index.name] = "the value is too long for a key"
             return None
-        has_whole_keys = equal_fields == len(columns)
+        has_whole_keys = equal_fields == len(ranges_by_field)
         has_few_records = not ranges or (has_whole_keys and index.type.upper().startswith("UNIQUE"))
-        return IndexRanges(index, ranges, Selectivity(has_few_records, equal_fields, bounds), has_whole_keys)
+        return IndexRanges(index, ranges, Selectivity(has_few_records, equal_fields, bound_count), has_whole_keys)
 
 
 def _are_too_many_to_combine(prefixes: Sequence[KeyInterval], column: Sequence[KeyInterval]) -> bool:

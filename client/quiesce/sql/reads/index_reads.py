@@ -194,7 +194,8 @@ class ClassReader:
     def _read_first_rows(self, order: IndexOrder) -> dict[RID, SqlRow]:
         """Read an index in sort order, and return the first `row_count` matching rows plus any ties with the last.
 
-        The query sorts the rows again, and may break ties differently than the index, so it needs all of them.
+        This serves ORDER BY with LIMIT without reading the whole class. With LIMIT 2 and the keys 1, 5, 5, 8, it
+        returns three rows: the query sorts them again, and may break the tie differently than the index.
 
         Raises:
             _IndexUnsuitable: too many rows would be buffered, or the query needs rows that the index omits.
@@ -203,7 +204,7 @@ class ClassReader:
         ordered_count = 0
         size_bytes = 0
         # The keys that tie with the last needed row. None until that row is found.
-        ties: KeyInterval | None = None
+        tie_range: KeyInterval | None = None
         for page in self._read_pages(
             order.source,
             self._count_affordable_entries(),
@@ -212,7 +213,7 @@ class ClassReader:
         ):
             matching_rows = {row.rid: row for row in self._select_rows(page.records)}
             for key, rid in page.entries:
-                if ties is not None and not ties.begin <= key < ties.end:
+                if tie_range is not None and not tie_range.begin <= key < tie_range.end:
                     return rows
                 if rid in rows:
                     continue
@@ -224,14 +225,14 @@ class ClassReader:
                 # A record that the open transaction changed could sort anywhere, so it does not count.
                 if key != UNORDERED_KEY:
                     ordered_count += 1
-                if ordered_count == self._row_count and ties is None:
-                    ties = _build_tie_range(order, key)
+                if ordered_count == self._row_count and tie_range is None:
+                    tie_range = _build_tie_range(order, key)
 
             tie_count = ordered_count - self._row_count
             if tie_count > MAX_CANDIDATES_TO_SORT or len(rows) > INDEX_CANDIDATES or size_bytes > _MAX_BUFFERED_BYTES:
                 raise _IndexUnsuitable
 
-        if ties is None and order.omits_last_rows:
+        if tie_range is None and order.omits_last_rows:
             # The index ran out before enough rows were found. The rest would have null keys, which it does not store.
             raise _IndexUnsuitable
         return rows

@@ -300,7 +300,7 @@ class QueryExecutor:
         where = plan.select.where
         test_record = None if where is None else compile_record_test(where, context, self._decoder)
 
-        def select_rows(build_row: RowBuilder, records: Sequence[ScannedRecord]) -> list[SqlRow]:
+        def build_matching_rows(build_row: RowBuilder, records: Sequence[ScannedRecord]) -> list[SqlRow]:
             if test_record is not None:
                 records = self.links.select_matching(records, test_record)
             return list(map(build_row, records))
@@ -309,13 +309,15 @@ class QueryExecutor:
             return self._decoder.decode_row(record if type(record) is RawRecord else RawRecord.from_proto(record))
 
         if isinstance(source, ScanClass):
-            row_count = plan.needed_row_count
+            needed_row_count = plan.needed_row_count
             # Index order is only useful if a LIMIT can stop the read early.
-            order_by = plan.source_order if row_count else ()
+            order_by = plan.source_order if needed_row_count else ()
             choice = choose_indexes(source.name, where, order_by, self._schema, context)
             if choice.filters or choice.order:
-                select_records = partial(select_rows, decode_record if decode_all else self._decoder.build_lazy_row)
-                reader = ClassReader(self._view, source.name, select_records, row_count)
+                filter_index_records = partial(
+                    build_matching_rows, decode_record if decode_all else self._decoder.build_lazy_row
+                )
+                reader = ClassReader(self._view, source.name, filter_index_records, needed_row_count)
                 yield from reader.read_batches(choice, is_sorted=bool(plan.select.order_by))
                 return
             batches = self._view.scan(class_name=source.name, limit=_compute_scan_limit(plan))
@@ -325,7 +327,7 @@ class QueryExecutor:
         build_result_row = decode_record if decode_all else choose_result_builder(plan, self._decoder)
         try:
             for batch in batches:
-                yield select_rows(build_result_row, batch)
+                yield build_matching_rows(build_result_row, batch)
         finally:
             # An open scan keeps a view of the node's store open.
             if (close := getattr(batches, "close", None)) is not None:
@@ -457,8 +459,13 @@ class QueryExecutor:
     def _aggregate_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Run GROUP BY and the aggregate functions, and yield each group's result row with its sort keys.
 
-        Aggregate calls are first extracted from the SELECT list and ORDER BY. For `sum(price) * 2`, `price` is then
-        evaluated for each input row, the sum is accumulated for each group, and `* 2` is applied to the finished group.
+        For `SELECT sum(price) * 2 … GROUP BY city`, the steps are:
+
+        1. `extractor` replaces `sum(price)` with an internal column, and remembers the call in `extractor.calls`.
+        2. Each input row provides its group key (`city`) and aggregate input (`price`), which `group_rows` accumulates.
+        3. The rest of the expression (`* 2`) is evaluated once per finished group.
+
+        Steps 2 and 3 run through `self.links`, which fetches any linked records that the expressions read.
         """
         if not select.projections:
             raise StatementNotSupported(what="GROUP BY without columns", instead=": list the columns after SELECT")
@@ -477,15 +484,18 @@ class QueryExecutor:
         sort_evaluators = [compile_sort_value(expression, context) for expression in ordering]
 
         # The expressions that are evaluated for each input row.
-        keys = [compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by]
+        group_key_evaluators = [
+            compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by
+        ]
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
 
+        # Returns its argument, after charging its size against the row's memory limit.
         count_value = self._meter.count_value
         zone = self._schema.time_zone
 
         def compute_keys_and_inputs(row: SqlRow) -> tuple[Any, list[Any]]:
-            group_key = [to_hashable(count_value(key(row)), zone) for key in keys]
+            group_key = [to_hashable(count_value(evaluate(row)), zone) for evaluate in group_key_evaluators]
             return tuple(group_key), [evaluate(row) for evaluate in input_evaluators]
 
         def compute_result(group: SqlRow) -> KeyedRow:

@@ -388,21 +388,22 @@ class WriteExecutor:
     ) -> int:
         """Apply an UPDATE or DELETE to a batch of records, and return how many were changed.
 
-        This usually takes one write, but the loop repeats in these cases:
+        Each iteration takes a chunk of the batch, plans its writes, and sends them. One is usually enough, except:
 
-        * After a conflict, the records are reread, and those that still match are retried with backoff.
-        * If a write is too large, the batch is sent in smaller chunks.
-        * A vertex with too many edges is detached over several writes before it is deleted.
+        * Another client changed a record: back off, reread the chunk, and retry the records that still match.
+        * The write is too large: `_try_shrink_writes` lowers the size limits, such as `_max_records`, for the retry.
+        * A vertex has too many edges to delete at once: the write removes only some, leaving it *partly detached*,
+          and the same chunk is repeated.
 
         `is_last` means that this is the statement's final batch.
         """
-        count = 0
-        retry = 0
+        changed_count = 0
+        conflict_count = 0
         is_partly_detached = False
         while chunk := batch[: self._max_records]:
             plan = None
             # Deleting a vertex modifies its neighbors, so the statement's own earlier writes can make records stale.
-            may_be_stale = retry > 0 or (batched.deletes_vertices and self._progress.batches > 0)
+            may_be_stale = conflict_count > 0 or (batched.deletes_vertices and self._progress.batches > 0)
             try:
                 if may_be_stale:
                     with self._database.open_view() as current_view:
@@ -410,19 +411,19 @@ class WriteExecutor:
                         records = self._recheck_batch(batched, chunk, current_reader, must_match=is_partly_detached)
                         plan = batched.plan_batch(records, current_reader)
                         # Keep concurrently added edges from causing one conflict after another.
-                        if retry and not depends_on_edges(batched.statement, records, current_view.schema):
+                        if conflict_count and not depends_on_edges(batched.statement, records, current_view.schema):
                             plan = plan._replace(writes=allow_edge_changes(plan.writes, current_view))
                 else:
                     records = chunk
                     plan = batched.plan_batch(chunk, reader)
-                count += self._write_plan(plan, records, is_last=is_last and len(chunk) == len(batch))
+                changed_count += self._write_plan(plan, records, is_last=is_last and len(chunk) == len(batch))
             except CONFLICTS:
-                # Without a plan, the conflict came from `_recheck_batch`: a vertex that has already lost some of its
-                # edges no longer matches the condition. A retry cannot fix that.
-                if plan is None or retry == MAX_CONFLICT_RETRIES:
+                # A retry cannot help if a partly detached vertex no longer matches the condition.
+                has_recheck_failed = plan is None
+                if has_recheck_failed or conflict_count == MAX_CONFLICT_RETRIES:
                     raise
-                back_off_after_conflict(retry)
-                retry += 1
+                back_off_after_conflict(conflict_count)
+                conflict_count += 1
                 continue
             except BatchTooLarge:
                 if not self._try_shrink_writes(batched, plan, len(chunk)):
@@ -437,8 +438,8 @@ class WriteExecutor:
                 # Move on to the next chunk, starting with the records that did not fit into this write.
                 deferred_records = [record for record in chunk if record.rid in plan.deferred_rids]
                 batch = deferred_records + batch[len(chunk) :]
-                retry = 0
-        return count
+                conflict_count = 0
+        return changed_count
 
     def _write_plan(self, plan: _BatchPlan, records: list[RecordRow], *, is_last: bool) -> int:
         """Send a plan's writes, and return how many of the `records` need no further write."""

@@ -224,19 +224,23 @@ class _DocumentEditor:
         return self._evaluate(expression)
 
     def assign(self, assignment: Assignment) -> None:
-        """Apply `SET path = value` to a field, map entry or list item, converting the value to the declared type."""
+        """Apply `SET path = value` to a field, map entry or list item, converting the value to the declared type.
+
+        The path is split into a container and a key: `tags[2]` is key 2 of the list `tags`, and a plain `name` is a
+        key of the document itself. The container is modified in place.
+        """
         path = assignment.path
-        base, key = self._split_path(path)
+        container_path, key = self._split_path(path)
         value = self._evaluate_assigned_value(assignment)
-        container, declared = self._resolve_path(base)
-        if container is None and isinstance(base, Field):
+        container, declared_property = self._resolve_path(container_path)
+        if container is None and isinstance(container_path, Field):
             # As in OrientDB, create a missing collection from its property type.
             # If the field is not a declared property, `name[key]` creates a map.
-            if declared:
-                container = build_empty_collection(declared)
+            if declared_property:
+                container = build_empty_collection(declared_property)
             elif isinstance(path, Subscript):
                 container = {}
-            self._document[base.name] = container
+            self._document[container_path.name] = container
 
         if isinstance(container, dict) and (is_string(key) or isinstance(key, int)):
             name = to_text(key)
@@ -248,11 +252,11 @@ class _DocumentEditor:
                     value = _unwrap_subquery(value, find_declared_property(container, name, self._context.schema))
                 container[name] = self._converter.convert_field(container, name, value)
             else:
-                container[name] = self._converter.convert_item(declared, value)
+                container[name] = self._converter.convert_item(declared_property, value)
         elif _is_list_position(container, key) and key <= len(container) + MAX_LIST_GAP:
             # Assigning past the end of a list pads it with nulls.
             container.extend([None] * (key + 1 - len(container)))
-            container[key] = self._converter.convert_item(declared, value)
+            container[key] = self._converter.convert_item(declared_property, value)
         else:
             raise _build_path_error(path, container)
 

@@ -184,7 +184,7 @@ class WriteStager:
         can write the same edge several times, so three versions of the ends are involved:
 
         * `stored_ends`: the ends in the database, before the transaction.
-        * `ends`: the ends in the edge's document after this write. Empty if the edge is deleted.
+        * `new_ends`: the ends in the edge's document after this write. Empty if the edge is deleted.
         * `linked_ends`: the vertices that will link to the edge after the commit.
 
         The last two differ only for an `unsafe` write, which skips validation and leaves the vertices unchanged.
@@ -194,26 +194,26 @@ class WriteStager:
         stored_ends = previous.stored_ends if previous else get_ends(old_fields)
         staged = _build_staged_record(write)
 
-        ends: Mapping[str, RID] = {}
+        new_ends: Mapping[str, RID] = {}
         if not staged.deleted:
-            edge = staged.base.document()
+            new_fields = staged.base.document()
             if not write.unsafe:
                 # An end that the write omits keeps its old value.
-                for name in DIRECTIONS:
-                    if name in edge or name in old_fields:
-                        edge[name] = _parse_links(edge.get(name, old_fields.get(name)))
-                staged = _build_staged_record(write._replace(body=encode_document(edge)))
-                self._check_new_ends(edge, old_fields)
-            ends = get_ends(edge)
+                for direction in DIRECTIONS:
+                    if direction in new_fields or direction in old_fields:
+                        new_fields[direction] = _parse_links(new_fields.get(direction, old_fields.get(direction)))
+                staged = _build_staged_record(write._replace(body=encode_document(new_fields)))
+                self._check_new_ends(new_fields, old_fields)
+            new_ends = get_ends(new_fields)
             if previous and previous.unsafe != write.unsafe:
                 # The commit sends one operation per edge, so it cannot be both safe and unsafe. The earlier mode wins.
-                if ends != get_ends(old_fields):
+                if new_ends != get_ends(old_fields):
                     raise reasons.invalid_transaction(
                         detail=f"the ends of edge {write.rid} cannot change if only some of its writes are `unsafe`"
                     )
                 staged = replace(staged, unsafe=previous.unsafe)
 
-        linked_ends = stored_ends if staged.unsafe else ends
+        linked_ends = stored_ends if staged.unsafe else new_ends
         staged = replace(staged, stored_ends=stored_ends, linked_ends=linked_ends)
         self._move_links(staged, old_ends=previous.linked_ends if previous else stored_ends)
         self._changed[write.rid] = staged

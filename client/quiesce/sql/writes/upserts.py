@@ -65,7 +65,8 @@ class UpsertPlan:
 def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
     """Validate an UPSERT, and find a unique index whose fields are all fixed to constants by its WHERE clause.
 
-    No records are read, so the outcome does not depend on whether a record matches.
+    UPSERT creates the record if none matches, and the unique index keeps two clients from both creating it.
+    No records are read here, so the outcome does not depend on whether a record matches.
 
     Raises:
         StatementNotSupported: the target is not a document or vertex class, or the condition contains OR.
@@ -80,18 +81,21 @@ def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
         )
 
     equalities = _list_equalities(statement.where)
-    constants = {
+    constant_equalities = {
         equality.path: equality
         for equality in equalities
         if not any(isinstance(part, Field) for part in walk_expression(equality.value))
     }
     for index in schema.definition.indexes:
         # The equality that fixes each index field, or None. An equality cannot fix a field indexed by item or map key.
-        key = [constants.get(Field(part.name)) if part.by == IndexField.BY_VALUE else None for part in index.fields]
+        key_equalities = [
+            constant_equalities.get(Field(part.name)) if part.by == IndexField.BY_VALUE else None
+            for part in index.fields
+        ]
         # An index that is not maintained exists only as a definition, and does not enforce uniqueness.
         is_unique = index.maintained and index.type.upper().startswith("UNIQUE")
-        if is_unique and all(key) and schema.is_subclass(class_name, index.class_name):
-            return UpsertPlan(statement, class_name, equalities, tuple(filter(None, key)))
+        if is_unique and all(key_equalities) and schema.is_subclass(class_name, index.class_name):
+            return UpsertPlan(statement, class_name, equalities, tuple(filter(None, key_equalities)))
     raise InvalidRequest(
         detail=f"UPSERT needs a unique index on class `{class_name}`, and `field = value` in WHERE for each indexed "
         "field. Otherwise two clients could both create the record. Create the index, or wait until it is built"

@@ -125,18 +125,22 @@ async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
 async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWriter) -> Job:
     """Retry the backup until a snapshot is published, the job is cancelled, or another attempt cannot help.
 
-    Failed attempts and interruptions (coordinator takeovers and suspensions) have separate limits. A failure is either
+    Each attempt updates `runner.job` in place. `backup.publication` records whether it wrote the manifest, which makes
+    the snapshot visible. The job may already have earlier attempts, if it was taken over from another coordinator.
+
+    Failed attempts and interruptions (takeovers and process suspensions) have separate limits. A failure is either
     returned as the job's result or raised, and the caller treats both the same way.
     """
     job = runner.job
     backup = runner.job.backup
     timeouts = context.timeouts
+    # Shared by all attempts, which add the nodes that cannot reach the repository and prefer other replicas.
     unreachable_nodes: set[int] = set()
     is_takeover = job.attempts > 1
     if is_takeover:
         await BackupAttempt(runner, context, writer, unreachable_nodes).clean_up_after_takeover()
 
-    failure: QuiesceError | None = None
+    job_error: QuiesceError | None = None
     while backup.publication != PUBLICATION_DONE:
         if backup.publication == PUBLICATION_IN_DOUBT:
             # The manifest may exist, so another attempt could publish a second snapshot for this job.
@@ -151,14 +155,14 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
             await BackupAttempt(runner, context, writer, unreachable_nodes).run()
         except JobCancelled:
             return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
-        except StepFailed as failed:
+        except StepFailed as step_failure:
             # If no replica is left to choose, keep the previous attempt's error, because that is the root cause.
-            if failure is None or failed.step is not BackupStep.CHOOSE:
-                failure = failed.build_job_error()
-            is_retryable = _record_failed_attempt(job, failed)
+            if job_error is None or step_failure.step is not BackupStep.CHOOSE:
+                job_error = step_failure.build_job_error()
+            is_retryable = _record_failed_attempt(job, step_failure)
             if not is_retryable or backup.failed_attempts >= timeouts.attempts:
-                return build_failure(failure)
-            runner.add_event(f"failed on node {backup.node_id}, attempt {job.attempts}, step {failed.step}")
+                return build_failure(job_error)
+            runner.add_event(f"failed on node {backup.node_id}, attempt {job.attempts}, step {step_failure.step}")
             await runner.begin_next_attempt()
     return Job(state=JOB_STATE_SUCCEEDED)
 
@@ -376,11 +380,14 @@ class BackupAttempt:
 
         Keep polling while the cluster is likely to recover: during an election, while a node catches up, or after a
         failed attempt, whose node may be restarting. The caller enforces `timeout_ms`.
+
+        It is best to drain the replica (take it out of service), but a degraded cluster cannot spare one. If it may
+        recover, wait up to half of the timeout for a spare replica before considering one that keeps serving.
         """
         backup = self._backup
         is_retry = self._job.attempts > 1
-        # Insist on a replica that can be drained for half of the timeout. After that, a serving replica will do.
-        spare_wait_s = timeout_ms / 2000  # half, in seconds
+        timeout_s = timeout_ms / 1000
+        spare_wait_s = timeout_s / 2
         while True:
             may_recover = is_retry
             try:
@@ -391,6 +398,7 @@ class BackupAttempt:
                     await self._nodes.release_lease(survey.lease.epoch)
                     survey = replace(survey, lease=None)
 
+                # `transient` means that the cluster's current problem is likely to clear up by itself.
                 may_recover |= survey.transient
                 criteria = replace(
                     build_criteria(backup.request, jobs, clock_ms()),
@@ -514,7 +522,8 @@ class BackupAttempt:
     async def _upload_and_confirm(self, position: CheckpointPosition, tracker: ImpactTracker) -> _VerifiedDraft:
         """Have the replica upload its checkpoint, return it to service, and compare the result with the other replicas.
 
-        Replicas that do not respond have no vote. `tracker` measures client latency throughout.
+        The comparison keeps a corrupt replica's data from being published. Replicas that do not respond have no vote.
+        `tracker` records client latency in the job throughout. Return the draft manifest and the replicas' content ids.
 
         Raises:
             ChecksumMismatch: the uploaded records do not match the replica's own checksums.
@@ -524,24 +533,26 @@ class BackupAttempt:
         stall_s = self._timeouts.stall_ms / 1000
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        mismatch = None
+        checksum_error = None
         async with tracker.measure(self._backup.clients.CopyFrom):
             try:
-                draft, content = await upload_pages(runner, self._nodes, self._repository, self._writer.id, stall_s)
+                draft, snapshot_digests = await upload_pages(
+                    runner, self._nodes, self._repository, self._writer.id, stall_s
+                )
             except QuiesceError as error:
                 if not is_error(error, reasons.checksum_mismatch):
                     raise
                 # Compare the replicas before failing, to find out whether only this replica is at fault.
-                mismatch = error
+                checksum_error = error
                 draft = b""
-                content = ReplicaContentId(self._backup.node_id, mismatched=True)
+                snapshot_digests = ReplicaContentId(self._backup.node_id, mismatched=True)
             runner.report_progress()
             self._lease.return_replica_to_service("its checkpoint has been read")
 
-            refusal, content_ids = await confirm_with_replicas(
+            divergence_error, content_ids = await confirm_with_replicas(
                 runner,
                 self._nodes,
-                content,
+                snapshot_digests,
                 self._voters,
                 index=position.index,
                 stall_s=stall_s,
@@ -549,10 +560,10 @@ class BackupAttempt:
             )
         runner.add_event(describe_impact(self._backup.clients))
 
-        if mismatch is not None:
-            raise mismatch
-        if refusal is not None:
-            raise refusal
+        if checksum_error is not None:
+            raise checksum_error
+        if divergence_error is not None:
+            raise divergence_error
         return _VerifiedDraft(draft, content_ids)
 
     async def _prepare_publication(self, position: CheckpointPosition) -> SnapshotOrigin:
@@ -604,9 +615,12 @@ class BackupAttempt:
     async def _withdraw_unless_published(self, *, may_wait: bool) -> None:
         """Resolve a manifest write whose outcome is unknown, and record in the job whether the snapshot was published.
 
-        This tries to create a placeholder (a withdrawal) at the manifest's key, so that a delayed write fails. If the
-        manifest is already there, the backup has succeeded. Errors are retried for up to `settle_ms`. With `may_wait`,
-        a pending bucket request may wait out an outage beyond that timeout.
+        Checking for the manifest is not enough, because a delayed write could still arrive afterwards. Instead, try to
+        create a placeholder (a withdrawal) at the manifest's key. Only the first write to that key succeeds, so either
+        the snapshot is already published, or it never will be.
+
+        Errors are retried for up to `settle_ms`. With `may_wait`, a pending bucket request may wait out an outage
+        beyond that timeout.
         """
         job = self._job
         while True:

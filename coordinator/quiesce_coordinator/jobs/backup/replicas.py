@@ -307,9 +307,16 @@ class ReplicaComparison:
 def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContentId]) -> ReplicaComparison:
     """Decide by majority vote whether a snapshot may be published, and which replicas have diverged.
 
-    The nodes that responded vote in three rounds: on the checksum, on the schema, and on the content id. A node has no
-    vote if it is known to be faulty, or was outvoted in an earlier round. The snapshot must be in the majority in every
-    round, so a tie refuses it. If no other node responded, the snapshot is accepted without verification.
+    `snapshot` holds the digests from the node that uploaded it. The nodes that responded vote in three rounds: on their
+    record checksums, on the schema, and on the content id (the hash of the snapshot's data). A node has no vote if it
+    is known to be faulty, or was outvoted in an earlier round. The snapshot needs a majority in every round.
+
+    For example, if the snapshot has digest A, and the other nodes report:
+
+    * A and B: it is accepted, and the node with B has diverged.
+    * B and B: it is refused, and its own node has diverged.
+    * only B: it is refused, because a tie does not show which node is right.
+    * nothing: it is accepted without verification.
     """
     node_id = snapshot.node_id
     results = [snapshot, *others]
@@ -319,24 +326,24 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     content_ids = {result.node_id: result.content_id for result in results if result.content_id}
 
     # How each outvoted node differs from the majority.
-    differences: dict[int, str] = {}
-    # The votes of each round in which the snapshot was not in the majority.
+    outvoted: dict[int, str] = {}
+    # For the error message: the votes of each round that the snapshot lost.
     lost_rounds = []
     for kind, digests in (("checksum", checksums), ("schema", schemas)):
-        majority_digest = _find_majority_digest(digests, excluded_nodes=faulty | differences.keys())
-        differences = _describe_differences(kind, digests, majority_digest) | differences
+        majority_digest = _find_majority_digest(digests, excluded_nodes=faulty | outvoted.keys())
+        outvoted = _describe_differences(kind, digests, majority_digest) | outvoted
         if node_id in digests and digests[node_id] != majority_digest:
             lost_rounds.append(_format_digests_by_node(digests, majority_digest))
 
-    majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | differences.keys())
-    differences |= _describe_differences("content id", content_ids, majority_id)
+    majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | outvoted.keys())
+    outvoted |= _describe_differences("content id", content_ids, majority_id)
     if snapshot.content_id != majority_id:
         lost_rounds.append(_format_digests_by_node(content_ids, majority_id))
 
-    agreeing = {node for node in content_ids if content_ids[node] == majority_id} - differences.keys()
-    diverged = _list_diverged_nodes(results, outvoted=differences.keys(), agreeing=agreeing)
+    agreeing = {node for node in content_ids if content_ids[node] == majority_id} - outvoted.keys()
+    diverged = _list_diverged_nodes(results, outvoted=outvoted.keys(), agreeing=agreeing)
     events = [event for result in others for event in _describe_replica_result(result)]
-    events += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
+    events += [f"node {node} has diverged: {text}" for node, text in sorted(outvoted.items())]
 
     if lost_rounds:
         refusal = reasons.replica_diverged(node_id=node_id, detail=lost_rounds[0])

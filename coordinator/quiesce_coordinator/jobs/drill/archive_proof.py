@@ -61,6 +61,9 @@ PROOF = ChildProgram("proof", f"{__name__}:prove_archive", ProofResult)
 def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Callable[[], None]) -> str:
     """Replay the archived changes on top of the previous snapshot, and check that the result equals `snapshot`.
 
+    A match proves that the archive recorded the changes between the two snapshots correctly, which point-in-time
+    recovery depends on. If the archiver has not reached `snapshot` yet, wait up to `ARCHIVE_WAIT_S` for it.
+
     Return the id of the previous snapshot. Return an empty string if there is nothing to compare, because `snapshot` is
     the first one in the archive or after a gap, or because the archive does not reach it.
 
@@ -69,37 +72,38 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
         QuiesceError: `RecoveryPoint` could not read the previous snapshot or the changes.
     """
     timeline = compute_window(repository).get_timeline(snapshot.timeline_id)
-    position = get_snapshot_position(snapshot)
-    # Find the last range of the recovery window that has archived changes and starts before the snapshot.
-    previous = next((part for part in reversed(timeline.ranges) if part.span and part.start < position), None)
-    if previous is None:
+    target = get_snapshot_position(snapshot)
+    # A range is a snapshot plus the archived changes that follow it (`span`). Find the last one before `snapshot`.
+    base_range = next((part for part in reversed(timeline.ranges) if part.span and part.start < target), None)
+    if base_range is None:
         return ""
-    if previous.end < position:
-        has_gap = any(gap.after >= previous.end for gap in timeline.outline.gaps)
-        has_archiving_stopped = snapshot.log_position.time_ms > previous.end_ms + _MAX_IDLE_MS
+    if base_range.end < target:
+        # The archive ends before the snapshot. Continue only if it may still catch up.
+        has_gap = any(gap.after >= base_range.end for gap in timeline.outline.gaps)
+        has_archiving_stopped = snapshot.log_position.time_ms > base_range.end_ms + _MAX_IDLE_MS
         if has_gap or has_archiving_stopped:
             return ""
     archive = timeline.archive
-    base = previous.snapshot
+    base = base_range.snapshot
 
     # The archive of an idle cluster contains all changes long before it reaches the snapshot's position. So compare
     # what is archived now. A mismatch is final only at the snapshot's position; before that, wait for more changes.
-    until = min(previous.end, position)
+    until = min(base_range.end, target)
     deadline_s = time.monotonic() + ARCHIVE_WAIT_S
     with pin_base_snapshot(repository, base, "a restore drill is reading it") as open_at:
         while True:
             try:
                 _check_matches_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
             except QuiesceError as error:
-                if not is_error(error, reasons.changes_do_not_fit) or until == position:
+                if not is_error(error, reasons.changes_do_not_fit) or until == target:
                     raise
             else:
                 return base.snapshot_id
 
-            later = _wait_for_later_end(archive, until, deadline_s, on_progress)
-            if later is None:
+            new_archive_end = _wait_for_later_end(archive, until, deadline_s, on_progress)
+            if new_archive_end is None:
                 return ""
-            until = min(later, position)
+            until = min(new_archive_end, target)
 
 
 def _wait_for_later_end(

@@ -81,9 +81,15 @@ class RecoveryProcesses:
     async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage, user: str) -> None:
         """Resolve the request's snapshot in place, so that all attempts recover the same state.
 
-        This sets `snapshot_id`, and also `point` for a recovery target or an undo. `latest` prefers the snapshots of
-        this cluster's lineage: the cluster itself and the clusters that it was restored from. A partial recovery
-        writes selected records into an existing database, so its snapshot must be part of that database's history.
+        The result depends on the kind of request:
+
+        * An uploaded snapshot file needs no resolving.
+        * An undo, or a recovery target (`at`), gets a base `snapshot_id` and a `point` in the archive.
+        * Any other request gets only `snapshot_id`. `latest` prefers the snapshots in `lineage`, which covers this
+          cluster and the clusters that it was restored from.
+
+        A partial recovery writes selected records into an existing database, so its snapshot must also be part of that
+        database's history.
 
         Raises:
             OutsideRecoveryWindow: the archive does not cover the target.
@@ -108,7 +114,7 @@ class RecoveryProcesses:
         if point is not None:
             request.point.CopyFrom(point)
         elif is_own_latest and manifest.cluster_id != lineage.cluster_id and not is_partial:
-            # The latest snapshot was taken by another cluster, such as the one that this cluster was restored from.
+            # The snapshot comes from a cluster that this one was restored from, which may have taken newer ones since.
             manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
 
         if is_partial and await self._lineage_checker.is_abandoned(manifest, with_changes=request.HasField("at")):

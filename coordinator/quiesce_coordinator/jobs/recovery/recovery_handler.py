@@ -147,8 +147,10 @@ class RecoveryHandler(JobHandler):
 
         A whole database is loaded under a hidden name, and then published under its real name. Only this kind of
         recovery is retried, and only after a cluster outage, which leaves the hidden database in an unknown state.
-        An attempt that seemed to fail may still have published it. So before each retry, and before reporting a
-        failure, earlier attempts are fenced off and checked for a success report.
+
+        An attempt that seemed to fail may have published the database, or may still do so. `_fence_and_find_report`
+        stops the attempts up to `last_number` from publishing, and returns a report if one already did. It runs before
+        each attempt, since the job may come from another coordinator, and again before a failure is reported.
         """
         job = runner.job
         # The failure to report if takeovers have already used up all attempts.

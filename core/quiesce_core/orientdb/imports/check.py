@@ -210,21 +210,21 @@ class DuplicateKeyFinder:
         """
         claimed_keys: list[bytes] = []
         conflicts = []
-        rid = record[:2]
-        for plan, entries in self.extract_index_entries(record):
-            hashes = duplicate_hashes.get(plan.name, frozenset())
-            for entry in entries:
-                if hash(entry) not in hashes:
+        rid = record[:2]  # (record cluster id, position)
+        for index, keys in self.extract_index_entries(record):
+            hashes = duplicate_hashes.get(index.name, frozenset())
+            for key in keys:
+                if hash(key) not in hashes:
                     continue
-                qualified_key = plan.name.encode() + b"\0" + entry
-                holder = self._key_owners.get(qualified_key)
-                if holder is None:
+                qualified_key = index.name.encode() + b"\0" + key
+                owner_rid = self._key_owners.get(qualified_key)
+                if owner_rid is None:
                     claimed_keys.append(qualified_key)
                     continue
                 conflict = KeyConflict(
-                    index=plan.name,
-                    key=plan.format_entry_key(entry),
-                    rid=format_rid(holder),
+                    index=index.name,
+                    key=index.format_entry_key(key),
+                    rid=format_rid(owner_rid),
                     other=record.rid,
                     byte=record.offset,
                 )
@@ -294,43 +294,53 @@ class ImportCheck:
     _rejected_rids: set[Rid] = field(default_factory=set)
 
     async def run(self) -> RecordConverter:
-        """Read the file, and add its invalid records and duplicate unique keys to `self.faults`.
+        """Find the records of an export file that the cluster would reject, and list them in `self.faults`.
 
-        For a merge, the keys are also looked up in the target database, in batches. Return the converter that
-        processed the records, because the import report needs its link and date statistics.
+        Nothing is written to the database. The file is read up to three times:
+
+        1. Validate each record, and remember its unique keys, as hashes to save memory. A merge (an import into an
+           existing database) also applies that database's constraints, and asks it whether the keys are taken.
+        2. If a hash occurred twice, find the records that share the key.
+        3. If the import skips rejected records, remove them from `self.plan`, and count the links again, because
+           links to them now dangle.
+
+        Return the record converter, which holds the link and date statistics for the import report.
         """
         converter = RecordConverter(self.plan, remap_links=False)
         survey = self.plan.survey
         merge = self.merge
         schema = merge.schema if merge else survey.build_schema()
         existing_unique_indexes = merge.list_existing_unique_indexes() if merge else frozenset()
-        finder = DuplicateKeyFinder(_group_indexes_by_cluster(survey.classes, schema), existing_unique_indexes)
+        duplicate_finder = DuplicateKeyFinder(
+            _group_indexes_by_cluster(survey.classes, schema), existing_unique_indexes
+        )
 
-        lookups: list[KeyLookup] = []
+        keys_to_look_up: list[KeyLookup] = []
         async for records in self._read_converted_records(converter):
             if self.plan.options.dry_run:
+                # For the report only: count the values that OrientDB's own importer would not preserve.
                 self.faults.fragile_values.update(find_fragile_values(records))
             for record in records:
                 try:
                     if merge:
                         merge.check_record(record)
-                    lookups += finder.add_record_keys(record)
+                    keys_to_look_up += duplicate_finder.add_record_keys(record)
                 except InvalidDocument as error:
                     self._report_invalid_record(record, error)
-                    self._rejected_rids.add(record[:2])
-            while len(lookups) >= _LOOKUP_BATCH_SIZE:
-                await self._find_conflicts_in_database(lookups[:_LOOKUP_BATCH_SIZE])
-                del lookups[:_LOOKUP_BATCH_SIZE]
-        await self._find_conflicts_in_database(lookups)
+                    rid = record[:2]
+                    self._rejected_rids.add(rid)
+            while len(keys_to_look_up) >= _LOOKUP_BATCH_SIZE:
+                await self._report_keys_taken_in_database(keys_to_look_up[:_LOOKUP_BATCH_SIZE])
+                del keys_to_look_up[:_LOOKUP_BATCH_SIZE]
+        await self._report_keys_taken_in_database(keys_to_look_up)
 
-        # The finder kept only hashes, so identifying the duplicates within the file takes a second pass.
-        duplicate_count = finder.duplicate_count
+        duplicate_count = duplicate_finder.duplicate_count
         if duplicate_count:
-            await self._find_conflicts_in_file(finder)
+            await self._reread_and_report_duplicates(duplicate_finder)
             self.faults.conflict_count += duplicate_count
-        return await self._exclude_rejected_records(converter)
+        return await self._exclude_skipped_and_recount_links(converter)
 
-    async def _exclude_rejected_records(self, converter: RecordConverter) -> RecordConverter:
+    async def _exclude_skipped_and_recount_links(self, converter: RecordConverter) -> RecordConverter:
         """Exclude the skipped records, and recount the links with a new converter, because some now dangle."""
         if self.on_skip is None or not self._rejected_rids:
             return converter
@@ -350,7 +360,7 @@ class ImportCheck:
                     self.on_progress(reader.progress)
                 await asyncio.sleep(0)
 
-    async def _find_conflicts_in_database(self, lookups: list[KeyLookup]) -> None:
+    async def _report_keys_taken_in_database(self, lookups: list[KeyLookup]) -> None:
         """For a merge, report a conflict for each key in `lookups` that already exists in the target database."""
         if self.client is None or self.merge is None:
             return
@@ -387,7 +397,7 @@ class ImportCheck:
         self.faults.conflict_count += 1
         self._report_key_conflict(conflict, lookup.record)
 
-    async def _find_conflicts_in_file(self, finder: DuplicateKeyFinder) -> None:
+    async def _reread_and_report_duplicates(self, finder: DuplicateKeyFinder) -> None:
         """Reread the file to report records with duplicate keys: all if they are to be skipped, else MAX_LISTED."""
         duplicate_hashes = finder.find_duplicate_hashes(None if self.on_skip else MAX_LISTED)
         async for records in self._read_converted_records(RecordConverter(self.plan, remap_links=False)):

@@ -265,7 +265,10 @@ class DatabaseMerge:
     # --- schema changes
 
     def plan_hidden_clusters(self, dangling_cluster_ids: Iterable[int] = ()) -> MergeClusters:
-        """Plan the hidden record clusters that the merge writes to. A name that is taken gets a numeric suffix.
+        """Choose names for the record clusters that a merge creates. Clients cannot see them until it is published.
+
+        A name that is taken gets a suffix: `person` becomes `person_1`. A record cluster keeps its id from the file
+        if possible. Otherwise `preferred_id` is 0, and the database assigns an id.
 
         `dangling_cluster_ids` are the file's record cluster ids that occur in dangling links. Each gets a placeholder
         unless it is created anyway, so that these links cannot point to unrelated records in the database.

@@ -43,9 +43,15 @@ class ClockJump(msgspec.Struct, frozen=True):
 def find_wrong_times(jumps: Sequence[ClockJump]) -> Iterator[tuple[Interval, bool]]:
     """Yield `(interval, is_certain)` for each period that a sequence of clock jumps made unreliable.
 
-    `is_certain` is false if the apparent jump may just have been downtime of the cluster.
+    A restore to a given time relies on the timestamps of the changes, so it needs to know where they are wrong:
+
+    * Jumps that cancel out, such as +1 hour and later -1 hour, affect the period between them.
+    * Any other forward jump skips a period.
+    * Any other backward jump repeats a period, which makes its timestamps ambiguous.
+
+    `is_certain` is false if an apparent forward jump may just have been downtime of the cluster.
     """
-    # First, find runs of jumps that cancel out, such as +1 hour followed by -1 hour.
+    # A jump is "matched" once it belongs to a run of jumps that cancel out.
     unmatched_indexes: list[int] = []
     matched_indexes: set[int] = set()
     for index, jump in enumerate(jumps):
@@ -62,7 +68,6 @@ def find_wrong_times(jumps: Sequence[ClockJump]) -> Iterator[tuple[Interval, boo
                 del unmatched_indexes[first:]
                 break
 
-    # Each remaining jump either skipped a period or repeated one.
     for index in unmatched_indexes:
         jump = jumps[index]
         if jump.step_ms > 0:

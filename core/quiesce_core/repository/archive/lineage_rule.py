@@ -363,19 +363,22 @@ class LineageRule:
         return reasons.several_clusters(repository=self.window.repository.location, clusters=choices)
 
     def _describe_choice(self, timeline_id: str, base_id: str) -> str:
-        """Describe the command-line arguments that select one timeline, with facts that help the user to choose.
+        """Describe how to select one timeline (one history of a cluster), for the error about an ambiguous restore.
 
-        `base_id` is the snapshot to suggest, or empty for the newest snapshot. The result is one alternative in the
-        error message about an ambiguous restore.
+        The result has one of three forms, with facts in parentheses that help the user to choose:
+
+        * "a copy of the repository for ...", if the timeline cannot be restored from this repository.
+        * "--source-cluster X (...)", if it is the cluster's only history.
+        * "snapshot S with the same `--at` (...)" otherwise. S is `base_id`, or the newest snapshot if that is empty.
         """
         window = self.window
         timeline = window.timelines.get(timeline_id)
         if timeline is None or not timeline.ranges:
             return f"a copy of the repository for {timeline_id}, which has no usable snapshot here"
 
-        last = timeline.ranges[-1]
-        lineage = Lineage.from_manifest(last.snapshot)
-        facts = f"cluster {lineage.name}, up to {format_time(last.end_ms)}"
+        newest_range = timeline.ranges[-1]
+        lineage = Lineage.from_manifest(newest_range.snapshot)
+        facts = f"cluster {lineage.name}, up to {format_time(newest_range.end_ms)}"
         if (end := self.find_end(timeline)) is not None:
             facts += f", replaced by {end.successor_id} at {format_time(end.takeover.time_ms)}"
         selector = build_exact_selector(window.manifests, lineage.cluster_id)
@@ -384,11 +387,11 @@ class LineageRule:
             selector = build_id_selector(lineage.cluster_id)
 
         # These snapshots carry the timeline's id, but come from a different log than its archive.
-        foreign = timeline.list_foreign_snapshots()
-        if not foreign and len(window.list_timelines(lineage.cluster_id)) == 1:
+        foreign_snapshots = timeline.list_foreign_snapshots()
+        if not foreign_snapshots and len(window.list_timelines(lineage.cluster_id)) == 1:
             if lineage.ancestors:
                 facts += f", {describe_origin(lineage.ancestors[0])}"
-            return f"--source-cluster {selector} ({facts}, newest snapshot {last.snapshot.snapshot_id})"
+            return f"--source-cluster {selector} ({facts}, newest snapshot {newest_range.snapshot.snapshot_id})"
 
         # The cluster has several histories, so only a snapshot id can select one.
         if window.is_abandoned(timeline):
@@ -396,9 +399,9 @@ class LineageRule:
         options = "the same `--at`"
         if lineage.cluster_id in self._ids_with_promotion_markers:
             options += f" and --source-cluster {selector}"
-        choice = f"snapshot {base_id or last.snapshot.snapshot_id} with {options} ({facts})"
-        if foreign:
-            choice += f", or snapshot {foreign[-1].snapshot_id} alone (it does not match the archive)"
+        choice = f"snapshot {base_id or newest_range.snapshot.snapshot_id} with {options} ({facts})"
+        if foreign_snapshots:
+            choice += f", or snapshot {foreign_snapshots[-1].snapshot_id} alone (it does not match the archive)"
         return choice
 
 

@@ -300,17 +300,17 @@ def _read_listed_headers(
     """
     # A listing may miss a file that was written while it ran, and yet include the next file. The files up to the
     # writer's end marker (`recorded_end`) already existed, so only unlisted numbers after it are worth trying.
-    unlisted = range(0)
+    possibly_missed_numbers = range(0)
     if recorded_end and infos:
-        unlisted = range(max(recorded_end.number + 1, min(infos)), max(infos))
+        possibly_missed_numbers = range(max(recorded_end.number + 1, min(infos)), max(infos))
 
     headers: list[ChangeFileHeader] = []
     unread_sizes: dict[int, int] = {}
-    for number in sorted({*infos, *unlisted} - damaged):
+    for number in sorted({*infos, *possibly_missed_numbers} - damaged):
         if number not in infos:
             unread_sizes[number] = 0  # size unknown
-        elif (remembered := memory.files.get(infos[number])) is not None:
-            headers.append(remembered)
+        elif (cached_header := memory.files.get(infos[number])) is not None:
+            headers.append(cached_header)
         else:
             unread_sizes[number] = infos[number].size
     headers += (header for header in read_file_headers(archive, unread_sizes) if isinstance(header, ChangeFileHeader))

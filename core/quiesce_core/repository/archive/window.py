@@ -139,12 +139,14 @@ class Timeline:
         return [part.end_at(takeover) for part in ranges if part.start <= takeover.position]
 
     def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
-        """Return the range from a snapshot to the end of the unbroken archive span that contains it.
+        """Return the range of states that can be restored by replaying archived changes on top of a snapshot.
 
-        If no span continues the snapshot, the range covers only the snapshot itself.
+        It reaches to the end of the span (an unbroken stretch of the archive) that contains the snapshot's log
+        position. Without such a span, it covers only the snapshot itself.
 
-        A snapshot is read from a checkpoint, whose creation is also recorded in the archive. If the span contains the
-        snapshot's position but not that event, the two come from different logs, and the result is None.
+        A matching position is not enough, because a cluster that was rolled back reuses positions. So the span must
+        also record the creation of the checkpoint from which the snapshot was read. If it does not, the two come
+        from different logs and must not be combined, and the result is None.
         """
         position = get_snapshot_position(snapshot)
         time_ms = snapshot.log_position.time_ms

@@ -118,7 +118,7 @@ def copy_snapshot(
     # This drops the user table if the target is not encrypted.
     manifest = target.adapt_manifest(manifest)
     manifest_damaged = False
-    is_published = False
+    is_already_published = False
     try:
         existing = target.read_manifest(snapshot_id)
         if _is_same_snapshot(existing, manifest):
@@ -126,14 +126,16 @@ def copy_snapshot(
                 _copy_drills(source, target, snapshot_id)
                 return False
             manifest = existing
-            is_published = True
+            is_already_published = True
     except UnknownSnapshot:
         pass
     except DamagedObject:
         manifest_damaged = True
 
     def copy_objects(lease: WriterLease) -> None:
-        _copy_objects(source, target, manifest, lease, progress, throttle or Throttle(0), is_repair=is_published)
+        _copy_objects(
+            source, target, manifest, lease, progress, throttle or Throttle(0), is_repair=is_already_published
+        )
 
     # A copy that was killed leaves temporary files behind.
     target.objects.remove_stale_temp_files(time.time())
@@ -145,7 +147,7 @@ def copy_snapshot(
             # The uploads of an interrupted copy may be on the garbage list, and could be deleted during this copy.
             unlist_objects(target.objects, set(list_snapshot_objects(manifest)), clock_ms())
             copy_objects(writer_lease)
-            if is_published:
+            if is_already_published:
                 # Publishing again could fail, because an older version may have encoded the manifest differently.
                 writer_lease.release()
             else:
@@ -222,11 +224,14 @@ def _copy_objects(
     *,
     is_repair: bool,
 ) -> None:
-    """Copy the packs of a snapshot that the target needs, and then its tables, on a thread pool.
+    """Copy a snapshot's packs (record data) and tables (metadata) to the target, but not its manifest.
 
-    A pack is needed if it is missing, damaged or in an archive storage class. The number of objects in flight is
-    bounded, because each is held in memory. Finally, the snapshot's objects are removed from the damage markers.
-    The manifest is not written. `is_repair` means that the target already contains it.
+    1. Select the packs that are missing, damaged or in an archive storage class in the target, and all tables.
+    2. Download, verify and upload each on a thread pool. Only a few are in flight, because each is held in memory.
+       Meanwhile, renew `writer_lease`, which protects the uploads from garbage collection.
+    3. Remove the snapshot's objects from the target's damage markers.
+
+    `is_repair` means that the target already has the manifest. A "link" is the connection to a repository.
     """
     missing_names = check_repository(target, Depth.LISTING, [manifest]).missing_names
     archived_names = target.list_archived_objects()

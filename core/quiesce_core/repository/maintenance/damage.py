@@ -112,19 +112,19 @@ def report_damage(
         change_files = sum(bool(entry.archive) for entry in objects.values())
         suspect_names = (known_damaged | findings.missing_names) & objects.keys()
         cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
-        due = _select_next_objects(objects, cursors, read_fraction)
-        selected = [objects[name] for name in sorted(suspect_names - due.keys())]
-        selected += due.values()
-        selected_bytes = sum(entry.size for entry in selected)
+        sample = _select_next_objects(objects, cursors, read_fraction)
+        objects_to_read = [objects[name] for name in sorted(suspect_names - sample.keys())]
+        objects_to_read += sample.values()
+        bytes_to_read = sum(entry.size for entry in objects_to_read)
 
-        requests = ((entry, entry.size) for entry in selected)
+        requests = ((entry, entry.size) for entry in objects_to_read)
         for count, entry in enumerate(run_ahead(findings.read_data, requests, repository.location), 1):
             read_bytes += entry.size
-            progress(read_bytes, selected_bytes)
+            progress(read_bytes, bytes_to_read)
             # Change files are small, so saving the cursor after each one would cost more than reading it.
-            remaining = len(selected) - count
+            remaining = len(objects_to_read) - count
             is_worth_saving = not entry.archive or remaining % archive_format.GROUP_FILES == 0
-            if entry.name in due and is_worth_saving:
+            if entry.name in sample and is_worth_saving:
                 # A read-only repository can still be checked, but every check then starts at the same object.
                 with event_log.warn_on_error(
                     "could not store the position of a check", RepositoryUnusable, RepositoryFull
@@ -153,7 +153,13 @@ def _mark_damage(repository: Repository, findings: RepositoryFindings, rechecked
 def _build_report(
     window: RecoveryWindow, findings: RepositoryFindings, change_files: int, read_bytes: int
 ) -> CheckReport:
-    """Compute the storage statistics from a check's findings, and list which snapshots each damaged object affects."""
+    """Compute the storage statistics from a check's findings, and list which snapshots each damaged object affects.
+
+    Snapshots share compressed segments, which are stored together in packs. The sizes show what each step saves:
+    `raw_bytes` counts every snapshot in full, `unique_bytes` counts each segment once, and `compressed_bytes` is
+    their stored size. `unused_bytes` is the space in packs that no snapshot uses, of which `garbage_bytes` is in
+    entirely unreferenced packs.
+    """
     snapshots_by_object: dict[str, list[str]] = {}
     if findings.errors:
         for manifest in window.manifests:

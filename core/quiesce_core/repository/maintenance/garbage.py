@@ -59,56 +59,58 @@ def collect_garbage(
 ) -> CollectionResult:
     """Put unreferenced objects on the garbage list, and delete the objects that have been on it for `grace_ms`.
 
-    Objects that an active writer (a running backup or copy) may need are kept. Stale markers are deleted too.
-    With `dry_run`, nothing is changed, and the result shows what would be deleted.
+    Deletion takes two phases, because a writer (a running backup or copy) publishes its manifest last, so the objects
+    that it needs may look unreferenced. The garbage list tells writers which objects not to reuse. An object is
+    deleted only after the grace period, and once every active writer has read a list that contains it.
+
+    Stale markers are deleted too. With `dry_run`, nothing is changed, and the result shows what would be deleted.
 
     Raises:
         DamagedObject: a manifest or marker is unreadable, so the needed objects are unknown. Nothing was removed.
         ObjectsNotDeleted: the storage refused to delete some objects. All other objects were removed.
     """
     objects = repository.objects
-    infos = _list_packs_and_tables(objects)
+    stored_objects = _list_packs_and_tables(objects)
     previous_list = read_newest_garbage_list(objects)
-    writers = [marker for marker in markers.open_writers(objects).read_all() if marker.value.until_ms > now_ms]
-    unreferenced_names = find_unreferenced(infos, _list_referenced_objects(repository))
+    active_writers = [marker for marker in markers.open_writers(objects).read_all() if marker.value.until_ms > now_ms]
+    unreferenced_names = find_unreferenced(stored_objects, _list_referenced_objects(repository))
 
-    writer_ids = {writer.subject for writer in writers}
-    uploaded_names = _find_running_uploads(objects, infos.values(), unreferenced_names, writer_ids)
+    writer_ids = {writer.subject for writer in active_writers}
+    uploaded_names = _find_running_uploads(objects, stored_objects.values(), unreferenced_names, writer_ids)
     # Do not list the uploads of running backups: writers avoid listed objects, and would upload the data again.
     garbage_names = unreferenced_names - uploaded_names.difference(previous_list.objects)
     new_list = build_next_garbage_list(previous_list, garbage_names, now_ms)
-    # A writer avoids only the objects on the garbage list that it has read, so it may still use any listed later.
-    seen_list_numbers = [writer.value.seen for writer in writers]
-    due_names = select_removable(new_list.objects, seen_list_numbers, now_ms=now_ms, grace_ms=grace_ms)
+    seen_list_numbers = [writer.value.seen for writer in active_writers]
+    deletable_names = select_removable(new_list.objects, seen_list_numbers, now_ms=now_ms, grace_ms=grace_ms)
     event_log.debug(
         "garbage selected",
         repository=repository.location,
-        stored=len(infos),
+        stored=len(stored_objects),
         unreferenced=len(unreferenced_names),
         listed=len(new_list.objects),
-        due=len(due_names),
+        due=len(deletable_names),
         active_writers=len(seen_list_numbers),
         grace_ms=grace_ms,
     )
 
     if dry_run:
-        removed = sorted(due_names)
+        removed = sorted(deletable_names)
     else:
         list_changed = new_list.objects != previous_list.objects
         if list_changed and not write_garbage_list(objects, new_list):
             # A concurrent collector stored the next list first, so leave the deletions to it.
             return CollectionResult(superseded=True)
         deleter = Deleter(objects)
-        removed = _sweep_objects(repository, due_names, now_ms, deleter)
+        removed = _sweep_objects(repository, deletable_names, now_ms, deleter)
         _remove_stale_markers(repository, now_ms, deleter)
         deleter.raise_failures()
 
     waiting = unreferenced_names - set(removed)
     return CollectionResult(
         removed=tuple(removed),
-        removed_bytes=sum(infos[name].size for name in removed),
+        removed_bytes=sum(stored_objects[name].size for name in removed),
         waiting=len(waiting),
-        waiting_bytes=sum(infos[name].size for name in waiting),
+        waiting_bytes=sum(stored_objects[name].size for name in waiting),
     )
 
 

@@ -314,6 +314,9 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
 def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: str = "", file: str = "") -> list[str]:
     """Recreate a repository's lost format file and key slots from its kit. Return the names of the new objects.
 
+    A repository cannot be opened normally without them. The format file stores its id and settings, and each key
+    slot stores its master keys, encrypted with one user key. The kit contains enough to rebuild both.
+
     Args:
         kit: the recovery kit. A repository that does not match an entry in the kit is left unchanged.
         address: the repository's current address, which may differ from the one in the kit.
@@ -326,29 +329,31 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
     """
     location = parse_repository_address(address)
     objects = open_store(location)
-    protection = _read_format_file(objects)
-    if protection is not None:
-        repository = kit.find_repository(protection.id)
-        if repository and repository.protection != protection:
-            return []
+    stored_protection = _read_format_file(objects)
+    is_format_file_lost = stored_protection is None
+    if stored_protection is not None:
+        kit_entry = kit.find_repository(stored_protection.id)
+        if kit_entry and kit_entry.protection != stored_protection:
+            return []  # the id matches, but the encryption or the lock period differs from the kit
     else:
         # The id was lost with the format file, so recognize the repository by its contents.
-        repository = identify_repository(objects, location, kit)
-        if repository is None and name:
-            repository = next((candidate for candidate in kit.repositories if candidate.name == name), None)
+        kit_entry = identify_repository(objects, location, kit)
+        if kit_entry is None and name:
+            # Nothing was recognized, so check that the named repository can be created here from scratch.
+            kit_entry = next((candidate for candidate in kit.repositories if candidate.name == name), None)
             objects.check_initializable()
-            if repository and repository.lock_days and isinstance(location, Bucket):
+            if kit_entry and kit_entry.lock_days and isinstance(location, Bucket):
                 check_lockable(location)
-    if repository is None:
+    if kit_entry is None:
         return []
 
-    restored_names = _restore_slots(objects, kit, repository, now_ms) if repository.encrypted else []
+    restored_names = _restore_slots(objects, kit, kit_entry, now_ms) if kit_entry.encrypted else []
     # Write the format file last, so that the repository is not used before its keys are stored.
-    if protection is None:
-        objects.replace(storage.FORMAT, encode_format_file(repository.format_file))
+    if is_format_file_lost:
+        objects.replace(storage.FORMAT, encode_format_file(kit_entry.format_file))
         restored_names.append(storage.FORMAT)
     if restored_names:
-        _write_receipt(kit, repository, address, file)
+        _write_receipt(kit, kit_entry, address, file)
     return restored_names
 
 

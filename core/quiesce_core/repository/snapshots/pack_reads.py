@@ -199,26 +199,28 @@ class PackFetcher:
         """
         pool = RequestPool(fetch, PARALLEL_REQUESTS, "pack-reads")
         try:
-            current: list[tuple[PackRead, Future[_Frames]]] = []
+            current_window: list[tuple[PackRead, Future[_Frames]]] = []
             # Each iteration submits one window and consumes the previous one, hence the empty window at the end.
             for reads in chain(windows, [[]]):
-                following = [(read, pool.submit(read)) for read in reads]
-                for read, future in current:
+                next_window = [(read, pool.submit(read)) for read in reads]
+
+                for read, future in current_window:
                     if not read.frames:
                         # This pack contains only deltas, which are not yielded as frames, so the loop below never
                         # waits for it. Wait here, so that a failed digest check is still raised.
                         pool.wait_for_result(future, self._repository.location)
 
-                in_order = sorted((index, read, future) for read, future in current for index in read.frames)
+                # Requests group the frames by pack, so restore the caller's order. `pop` frees each yielded frame.
+                in_order = sorted((index, read, future) for read, future in current_window for index in read.frames)
                 for index, read, future in in_order:
                     try:
-                        stored = pool.wait_for_result(future, self._repository.location).pop(index)
+                        frame_bytes = pool.wait_for_result(future, self._repository.location).pop(index)
                     except DamagedObject:
                         if fetch_after_damage is None:
                             raise
-                        stored = fetch_after_damage(read.frames[index])
-                    yield stored
-                current = following
+                        frame_bytes = fetch_after_damage(read.frames[index])
+                    yield frame_bytes
+                current_window = next_window
         finally:
             pool.close()
 

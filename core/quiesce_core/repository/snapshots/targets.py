@@ -105,12 +105,14 @@ def find_snapshot(
 
 
 def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:
-    """Return the newest complete snapshot of `source_cluster`, or by default of the nearest cluster in `lineage`.
+    """Resolve `latest` to the newest snapshot that contains all databases of a cluster.
 
-    `lineage` is the calling cluster followed by its ancestors. A complete snapshot contains all databases.
+    A repository may hold snapshots of several clusters. The user can choose one by name or id with `source_cluster`.
+    The default is the first cluster in `lineage` that has such a snapshot: the calling cluster, then the cluster that
+    it was restored or promoted from, and so on.
 
     Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
-    cluster, unless the user selected the replaced cluster by id.
+    cluster (a takeover). Selecting the replaced cluster by id shows that the user does want its data.
     """
     window = compute_window(repository)
     rule = LineageRule(window)
@@ -261,11 +263,13 @@ def _open_snapshot_timeline(
 def _check_ancestor_overlap(
     rule: LineageRule, point: ResolvedTarget, target: RecoveryTarget, source_cluster: str, lineage: Lineage | None
 ) -> None:
-    """Guard against choosing the wrong cluster when a restored cluster and its ancestor ran at the same time.
+    """Guard against restoring the wrong cluster's data when a cluster and its ancestor ran at the same time.
 
-    `lineage` is the calling cluster followed by the clusters that it was restored or promoted from, if known.
-    Without it, this only adds warnings to `point`. With it, this rejects a time target that resolved to writes
-    which an ancestor of the same name made after the restore, because the calling cluster never had them.
+    Suppose that cluster B was restored from A at 10:00 under the same name, and A kept running. If B asks for 10:05
+    and that is outside its own recovery window, `point` may resolve to A's later writes, which B never had. This
+    function rejects such a time target.
+
+    `lineage` is the calling cluster followed by its ancestors (B, A). Without it, this only adds warnings to `point`.
     """
     manifests = rule.window.manifests
     snapshot = next(manifest for manifest in reversed(manifests) if manifest.cluster_id == point.cluster_id)
@@ -278,8 +282,9 @@ def _check_ancestor_overlap(
     if generation == 0:
         return  # the point belongs to the calling cluster itself
     ancestor = lineage.ancestors[generation - 1]
-    if ancestor.takeover is not None or point.position.index <= ancestor.index:
-        return  # the point is in the part of the ancestor's log that its descendant inherited
+    is_inherited = ancestor.takeover is not None or point.position.index <= ancestor.index
+    if is_inherited:
+        return  # the descendant took over from this ancestor, or was restored from this point or a later one
 
     rule.refuse_invalid_promotion_markers(ancestor.cluster_id)
     same_name_ids = {manifest.cluster_id for manifest in manifests if manifest.cluster_name == snapshot.cluster_name}
@@ -339,10 +344,13 @@ def check_no_later_changes(snapshot: Manifest, end: ResolvedTarget) -> None:
 
 
 def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, selector: str) -> ResolvedTarget:
-    """Resolve the target `end` to the newest point of a timeline.
+    """Resolve the target `end` to the newest restorable point of a timeline, which is one cluster's unbroken history.
 
-    Fail instead of silently returning older data: if a standby took over, if another timeline may be the current
-    one, or if the newest changes are lost. `selector` identifies the cluster that the caller asked for, if any.
+    The point is in the last of `timeline.ranges`, each of which is a snapshot plus the changes archived after it.
+    A user who asks for `end` expects to lose nothing, so fail if newer data may exist: a standby took over, another
+    timeline may be the current one, or the newest changes are lost or cannot be attributed to a cluster.
+
+    `selector` is the cluster name or id that the caller asked for, if any. `target` is only used in errors.
     """
     window = rule.window
     repository = window.repository
@@ -370,7 +378,8 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
     # Without changes, the snapshot already is the final state, and its own position needs no replay.
     position = last.end if has_changes_after_snapshot else last.start
     point = _describe_range_point(timeline, last, position, last.end_ms)
-    if last.span is None:
+    has_archive = last.span is not None
+    if not has_archive:
         point.warnings.append(f"the repository has no archived changes after snapshot {point.snapshot_id}")
     if window.damaged_manifests:
         point.warnings.append(f"the manifest of snapshot {max(window.damaged_manifests)} is damaged, and is not used")

@@ -184,14 +184,16 @@ class BucketStore:
         e_tag: str | None = None
 
         def read_remainder(store: StoreClient) -> None:
-            """Request the bytes that are still missing, and append them to `chunks` as they arrive.
+            """Make one download attempt: request the missing bytes, and append them to `chunks` as they arrive.
 
-            `chunks` and `e_tag` carry over between attempts. If `offset` is None, `length` is only a size limit.
+            `chunks` and `e_tag` carry over between attempts, so that a retry resumes where the connection broke.
+            A changed ETag means that the chunks belong to an overwritten object, so they are discarded.
+            If `offset` is None, the whole object is wanted, and `length` is only a size limit.
             """
             nonlocal e_tag
-            position = start + sum(map(len, chunks))
-            is_partial = offset is not None or position > 0
-            range_option: GetOptions = {"range": (position, start + length)} if is_partial else {}
+            resume_offset = start + sum(map(len, chunks))
+            needs_range = offset is not None or resume_offset > 0
+            range_option: GetOptions = {"range": (resume_offset, start + length)} if needs_range else {}
             response = obstore.get(store, name, options=options | range_option)
             if offset is None and (size := response.meta["size"]) > length:
                 detail = f"it is {size} bytes long, but the limit is {length}"

@@ -225,8 +225,11 @@ class Channel:
     def admit_transfer(self, ticket: Ticket, size: int) -> Iterator[None]:
         """Wait until the ticket is first in the queue and `size` more bytes may be in flight, then run the block.
 
-        Small transfers are admitted immediately. If the block succeeds, its duration updates the measured rate.
-        The wait needs no timeout, because every transfer ahead of it has one.
+        Small transfers are admitted immediately. The wait needs no timeout, because every transfer ahead has one.
+
+        If the block succeeds, it updates the link's measured rate, `bytes_per_s`. Concurrent transfers slow each other
+        down, so they are timed in virtual time, which runs at 1/n of real time while n transfers share the link.
+        For example, four transfers that run together for 8 s would each have taken 2 s alone.
         """
         if size < LARGE_TRANSFER_BYTES:
             yield
@@ -241,13 +244,12 @@ class Channel:
         try:
             yield
             with self._changed:
-                # Virtual time runs at 1/n of real time while n transfers share the link, and must be advanced before n
-                # changes. It gives the duration that this transfer would have had with the link to itself.
                 alone_s = self._advance_virtual_time() - started_virtual_s
                 if alone_s > 0:
                     self.bytes_per_s = size / alone_s
         finally:
             with self._changed:
+                # Account for the elapsed time before the number of transfers changes.
                 self._advance_virtual_time()
                 self._transfer_count -= 1
                 self._bytes_in_flight -= size

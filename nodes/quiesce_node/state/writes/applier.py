@@ -98,8 +98,8 @@ def _try_native_creates(
     Returns False, without changing anything, if the request needs the general `_WriteApplier`. Both paths produce the
     same result, but this path runs no Python code per record, except for vertices and edges.
 
-    The choice of path must be deterministic, so it cannot depend on a cache. If a request contains several errors, the
-    two paths may report different errors after different amounts of work, and replicas store both of these.
+    Every replica must choose the same path, so the choice depends only on the request and the replicated state. For an
+    invalid request, the two paths can differ in the error and the work charged, and replicas store both.
     """
     write_set = draft.write_set
     schema = draft.schema
@@ -114,28 +114,30 @@ def _try_native_creates(
     if plan.read_fields is not None or plan.default_cluster is None or schema.importing:
         return False
     cluster = plan.default_cluster
-    position, count = write_set.get_counter(database_id, cluster)
-    next_position = position + len(operations)
+    first_position, record_count = write_set.get_counter(database_id, cluster)
+    next_position = first_position + len(operations)
     # The general path also reports writes to OrientDB's internal record clusters, and running out of positions.
     if cluster in schema.engine_clusters or next_position > MAX_POSITION:
         return False
 
     is_edge_class = bool(plan.vertex_fields)
-    created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position, is_edge_class)
+    created = created_records(
+        encoded, class_name, keys.CLUSTER.pack(database_id, cluster), first_position, is_edge_class
+    )
     if created is None:
         # At least one operation is not a plain create of this class.
         return False
-    records, encoded_response, end_keys = created
+    records, encoded_response, edge_end_keys = created
     draft.budget.pay_for_class(plan.prices)
     if plan.is_in_graph:
-        graph.prepare_plain_creates(plan, records, end_keys, encoded)
+        graph.prepare_plain_creates(plan, records, edge_end_keys, encoded)
 
     write_set.records.update(records)
     response.MergeFromString(encoded_response)
-    created_count = next_position - position
-    write_set.counters[database_id, cluster] = (next_position, count + created_count)
+    created_count = next_position - first_position
+    write_set.counters[database_id, cluster] = (next_position, record_count + created_count)
     # Stamp each changed page (a range of positions) with the log index, so that the next backup reads it.
-    first_page = position >> PAGE_SHIFT
+    first_page = first_position >> PAGE_SHIFT
     last_page = (next_position - 1) >> PAGE_SHIFT
     for page in range(first_page, last_page + 1):
         write_set.pages[RECORD.pack(database_id, cluster, page)] = draft.stamp
@@ -221,10 +223,11 @@ class _WriteApplier:
         self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
 
     def put_record(self, put: Put) -> None:
-        """Restore a record under its former id, for a recovery or an undo. Graph rules are not applied.
+        """Restore a record under its former id, for a recovery or an undo. Graph links are not checked or updated.
 
-        With an expected version, the existing record is overwritten. Otherwise the record must not exist, and it is
-        recreated with a version above any written in its record cluster, so that writes with a stale version fail.
+        With an expected version, this is an update of the existing record. With 0, it recreates a deleted record. The
+        deleted record's version is no longer stored, so the new version exceeds the highest in its record cluster.
+        Otherwise, a client that read the record before its deletion could pass the version check and overwrite it.
         """
         schema = self.schema
         write_set = self.write_set

@@ -338,56 +338,55 @@ class GraphWriter:
             self._draft.budget.pay_for_graph_record(chunk_bytes, len(values))
             self._edit_chunk(plan, cluster, values)
 
-    def _edit_chunk(self, plan: ClassPlan, cluster: int, values: Changes) -> None:
-        """Apply the queued link additions and removals to a chunk of vertices, and put them in the write set.
+    def _edit_chunk(self, plan: ClassPlan, cluster: int, vertex_records: Changes) -> None:
+        """Update the edge lists of a chunk of vertices, for the edges that this write created, moved or deleted.
 
-        `values` maps record keys to their current values, and has already been charged to the budget. A vertex that no
-        operation wrote directly also gets a new version, and its page is marked as changed for the next backup. The
-        change log then stores only its link change instead of the whole record.
+        A vertex has a link to each of its edges. Operations only queue link changes in `self._links`, so that each
+        vertex is rewritten just once, here. `vertex_records` maps record keys to encoded records (None if missing).
 
-        This is the hot loop of a bulk edge load, so it avoids function calls.
+        If the write also created or updated the vertex itself, that operation did the bookkeeping. Otherwise it is done
+        here: increment the version, mark the page for the next backup, and save the link change, which the change log
+        stores instead of the whole record. The steps are inlined because this is the hot loop of a bulk edge load.
         """
         draft = self._draft
         records = draft.write_set.records
-        # One changed position for each page, so that each page is stamped only once.
-        changed_pages: dict[int, int] = {}
+        one_position_per_page: dict[int, int] = {}
         new_versions = []
         change_bytes = 0
-        for key, value in values.items():
-            vertex = key[_DATABASE_BYTES:]
-            version, kind = _unpack_header(value) if value else (0, None)
-            if value is None or kind != RECORD_KIND_DOCUMENT:
+        for key, old_value in vertex_records.items():
+            vertex_rid = key[_DATABASE_BYTES:]
+            version, kind = _unpack_header(old_value) if old_value else (0, None)
+            if old_value is None or kind != RECORD_KIND_DOCUMENT:
                 # The vertex is missing. Adding a link fails, but removals are ignored, so broken edges can be deleted.
-                self._refuse_new_links(vertex, plan)
+                self._refuse_new_links(vertex_rid, plan)
                 continue
 
             _, _, position = _unpack_key(key)
-            # If an operation wrote this vertex, it already incremented the version.
             only_links_change = key not in records
             if only_links_change:
                 version = draft.choose_next_version(cluster, position, version)
             try:
-                edited = self._links.edit_vertex(vertex, value, _pack_header(version, kind), plan.link_types)
+                edited = self._links.edit_vertex(vertex_rid, old_value, _pack_header(version, kind), plan.link_types)
             except EdgeFieldConflict as conflict:
-                raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
+                raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex_rid)) from None
             if edited is None:
                 continue  # the queued changes had no effect
 
-            new_value, change = edited
-            change_bytes += len(change)
+            new_value, link_change = edited
+            change_bytes += len(link_change)
             # Enforce the size limit only if links were added, so that an oversized vertex can still lose edges.
-            if len(new_value) > RECORD_BYTES and self._links.find_added_field(vertex):
-                _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
+            if len(new_value) > RECORD_BYTES and self._links.find_added_field(vertex_rid):
+                _check_vertex_size(vertex_rid, len(new_value) - _HEADER_BYTES)
             if plan.checks_edge_fields:
-                self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
+                self._check_and_index_links(plan, vertex_rid, old_value, new_value, LinkChange.FromString(link_change))
             records[key] = new_value
             if only_links_change:
-                draft.write_set.link_changes[key] = change
-                changed_pages[position >> PAGE_SHIFT] = position
+                draft.write_set.link_changes[key] = link_change
+                one_position_per_page[position >> PAGE_SHIFT] = position
                 new_versions.append(version)
 
         draft.budget.pay_for_link_change(change_bytes)
-        for position in changed_pages.values():
+        for position in one_position_per_page.values():
             draft.mark_page_changed(cluster, position)
         draft.track_highest_version(cluster, max(new_versions, default=0))
 

@@ -144,6 +144,6 @@ def test_return_stops_before_the_write_that_its_answer_cannot_hold(
     with raises_error(reasons.statement_too_large, match="RETURN"):
         memory.run("update Page set hits = 1 return after")
     monkeypatch.setattr(changes, "BATCH_RECORDS", 2)
-    with pytest.raises(PartlyApplied, match="2 records"):
+    with pytest.raises(PartlyApplied, match="records changed: 2"):
         memory.run("update Page set hits = 1 return after")
     assert memory.run("select sum(hits) as n from Page") == [{"n": 2}]

@@ -144,7 +144,7 @@ def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
     assert {found.build.fields["rid"], found.build.fields["other"]} == {"#6:5", "#6:0"}
     assert found.build.fields["key"] == '"a"'
     assert entries(people) == 0
-    with raises_error(reasons.index_not_built, match=r'has failed\. Duplicate key "a" in unique index'):
+    with raises_error(reasons.index_not_built, match=r'build failed\. Duplicate key "a" in unique index'):
         people.read_index("Person.name")
     # It affects no write, and can be created again.
     people.apply_ok(write(create("Person", name="a")), *steps)

@@ -73,8 +73,8 @@ def show_audit_log(
     days.
 
     Each entry contains the hash of the previous entry. --verify checks these hashes and compares the copies of the log
-    on all nodes. An attacker with a node's private key could still rewrite the entire log. To detect that, store the
-    printed hash on another machine and pass it to --contains later.
+    on all nodes. An attacker with a node's private key could still rewrite the entire log. To detect that, copy the
+    hash printed by --verify to another machine, and pass it to --contains later.
     """
     client = connect_cluster(cluster, LONG_TIMEOUT_S)
     if verify or contains:

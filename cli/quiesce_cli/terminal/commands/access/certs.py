@@ -79,8 +79,8 @@ def issue_daemon_certificates(
     setting to it. A running daemon picks up a renewed certificate for new connections.
 
     Tools such as grpcurl only accept a certificate that lists the host they connect to. Every certificate is valid for
-    localhost, and a renewed certificate keeps its existing hosts. To remove a host, delete the daemon's certificate
-    directory before you issue the certificate.
+    localhost, and a renewed certificate keeps its existing hosts. To remove a host from a certificate, delete the
+    daemon's certificate directory before you issue the certificate.
     """
     for name in names:
         certificate = issue_certificate(directory, name, directory / name, days=days, hosts=hosts)

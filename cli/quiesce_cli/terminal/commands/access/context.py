@@ -66,7 +66,8 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
     The first context that you add becomes the current context.
 
     If the cluster is reachable, the context also stores the cluster id, so that commands refuse to modify a different
-    cluster at the same addresses. To refresh only the stored id of an existing context, omit the addresses.
+    cluster at the same addresses. If the cluster id changes, for example after a restore, run this command again
+    without addresses to store the new id.
     """
     # Imported here because gRPC takes 200 ms to import, and the other `context` commands do not need it.
     from quiesce.client.connections import split_addresses
@@ -88,7 +89,8 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
         raise click.UsageError("A new context requires a name, --cluster and --coordinator.")
     cluster = ",".join(split_addresses(cluster))
     coordinator = ",".join(split_addresses(coordinator))
-    if ClusterContext(cluster, coordinator, ca=str(ca or "")).is_insecure and not insecure:
+    is_remote_without_tls = ClusterContext(cluster, coordinator, ca=str(ca or "")).is_insecure
+    if is_remote_without_tls and not insecure:
         raise click.UsageError(
             "Refusing to connect to remote hosts in plain text. "
             "Add --ca FILE, or --insecure if the cluster does not use TLS."
@@ -97,8 +99,10 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
     # Tokens are only sent over TLS, so a context without a CA does not keep its token.
     token = previous.token if previous and ca else ""
     credentials = Credentials(ca=ca or "", token=token, insecure=insecure)
-    # Without --ca or --insecure, the cluster is local, so try the default credentials. The id is empty on failure.
-    cluster_id = fetch_cluster_id(cluster, credentials if ca or insecure else find_credentials(cluster))
+    # The check above allows omitting both options only for a cluster on this machine. Try its default credentials.
+    is_local_without_options = not (ca or insecure)
+    # The id is empty if the request fails. The context is saved anyway.
+    cluster_id = fetch_cluster_id(cluster, find_credentials(cluster) if is_local_without_options else credentials)
 
     verb = "changed" if name in contexts.contexts else "added"
     contexts.contexts[name] = ClusterContext(cluster, coordinator, cluster_id, str(ca or ""), token)

@@ -93,13 +93,14 @@ def run_diff(
             client = stack.enter_context(
                 Client(cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
             )
-            view = _open_live_view(stack, client, database)
-            diff = DatabaseDiff(PointView(before.database), view, classes)
+            live_view = _open_live_view(stack, client, database)
+            diff = DatabaseDiff(PointView(before.database), live_view, classes)
             after_text = "now"
-            after_json = {"snapshot": None, "cluster_id": client.cluster_id or "", "exists": view is not None}
+            after_json = {"snapshot": None, "cluster_id": client.cluster_id or "", "exists": live_view is not None}
 
         output.print_message(f"Database `{database}`, from {before} to {after_text}.")
-        if not after_json.get("exists", True):
+        is_live_database_missing = not after_json.get("exists", True)
+        if is_live_database_missing:
             output.print_message(f"Database `{database}` does not currently exist in the cluster.")
         elif not diff.is_same_database or before.snapshot.cluster_id != after_json["cluster_id"]:
             output.print_message(

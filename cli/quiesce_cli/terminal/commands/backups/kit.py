@@ -88,9 +88,9 @@ def write_recovery_kit(
     Run this command after rotating keys or the certificate authority, and whenever `quiesce doctor` recommends it. To
     create a new kit, specify each repository with --repository.
 
-    The kit needs the recovery key of each encrypted repository. If that key is not in the existing kit,
-    QUIESCE_KEY_FILE or a --key-file, the command generates a new one and adds it to the repository. If a repository
-    cannot be read, its entry in the kit is left unchanged and the exit code is 9.
+    The kit needs the recovery key of each encrypted repository. The command looks for it in the existing kit, in
+    QUIESCE_KEY_FILE and in each --key-file. If it finds none, it generates a new recovery key and adds it to the
+    repository. If a repository cannot be read, its entry in the kit is left unchanged and the exit code is 9.
     """
     if not file.exists() and not repositories:
         detail = "it does not exist. To create a new kit, specify each repository with --repository"
@@ -106,25 +106,27 @@ def write_recovery_kit(
         kit = msgspec.structs.replace(kit, helm_values=read_helm_values(values_path))
     authority = _select_authority(kit, certs)
 
-    # Build new entries for the repositories on the command line, trying every available key.
+    # Build entries for the repositories on the command line. This writes to any that needs a new recovery key.
     addresses = _parse_repositories(kit, repositories)
-    sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
-    keys = list(dict.fromkeys(key for source in sources for key in source.keys))
-    added = [prepare_kit_entry(name, address, keys, now_ms) for name, address in addresses.items()]
+    key_sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
+    keys = list(dict.fromkeys(key for source in key_sources for key in source.keys))
+    new_entries = [prepare_kit_entry(name, address, keys, now_ms) for name, address in addresses.items()]
     # Require --remove before an unencrypted repository takes the place of an encrypted one and its keys.
     for repository in kit.repositories:
-        is_now_plain = any(new.name == repository.name and not new.encrypted for new in added)
+        is_now_plain = any(new.name == repository.name and not new.encrypted for new in new_entries)
         if repository.encrypted and is_now_plain and repository.name not in removed_names:
             raise InvalidRequest(
                 detail=f"repository {repository.name} was encrypted, but is now unencrypted. "
                 f"If that is intended, add --remove {repository.name}"
             )
 
-    # Refresh the remaining entries, and put the default repository first.
+    # Refresh the remaining entries with their repositories' current keys. After an error, the old entry stays.
     replaced_names = {*removed_names, *addresses}
-    other_repositories = tuple(repository for repository in kit.repositories if repository.name not in replaced_names)
-    kit, errors = update_kit(msgspec.structs.replace(kit, repositories=other_repositories), keys, now_ms)
-    all_repositories = sorted((*kit.repositories, *added), key=lambda repository: repository.name != DEFAULT_REPOSITORY)
+    kept_entries = tuple(entry for entry in kit.repositories if entry.name not in replaced_names)
+    kit, refresh_errors = update_kit(msgspec.structs.replace(kit, repositories=kept_entries), keys, now_ms)
+
+    # Combine the kept and new entries, with the default repository first.
+    all_repositories = sorted((*kit.repositories, *new_entries), key=lambda entry: entry.name != DEFAULT_REPOSITORY)
     kit = msgspec.structs.replace(kit, authority=authority, repositories=tuple(all_repositories), written_ms=now_ms)
     # Besides the file, this writes a receipt to each repository: a record that shows `quiesce doctor` the kit exists.
     report = write_kit(file, kit, now_ms)
@@ -136,12 +138,13 @@ def write_recovery_kit(
             f"The previous kit contains keys that are not in the new kit. It is kept as {report.previous_file}."
         )
     problems = [
-        f"Could not update the kit's entry for repository {name}: {error.message()}" for name, error in errors.items()
+        f"Could not update the kit's entry for repository {name}: {error.message()}"
+        for name, error in refresh_errors.items()
     ]
     problems += [
         f"Could not record this kit in repository {name}, so `quiesce doctor` will not detect it: {error.message()}"
         for name, error in report.receipt_errors.items()
-        if name not in errors
+        if name not in refresh_errors
     ]
     json_form |= {"file": str(file), "previous_file": str(report.previous_file or ""), "problems": problems}
     output.print_result(json_form, "\n".join([*lines, KIT_SECRECY]))

@@ -107,7 +107,9 @@ def run_recovery(
 ) -> None:
     """Plan, confirm and run a recovery from a snapshot file, or from `source` if `file` is None.
 
-    The file is first uploaded to the coordinator. `options` are passed on to `recoveries.run`.
+    A recovery brings a database, or part of one, back into the running cluster. The coordinator does the work, so a
+    file is first uploaded to it. `confirm_and_run` then starts two jobs: a dry run, whose result is the plan shown to
+    the user, and the real recovery. `options` select what to recover, and are passed to both jobs.
     """
     options |= {"repository": source.repository, "source_cluster": source.source_cluster}
     # Use a dedicated client, because the shared client would keep the upload alive until the console exits.

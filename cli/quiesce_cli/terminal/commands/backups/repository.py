@@ -200,10 +200,11 @@ def copy_repository_snapshots(
     source = open_repository(repository)
     lock_days = 0 if allow_unlocked else source.protection.lock_days
     destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
+    # Damage does not stop the copy. `_collect_damage` stores each error here, and the first is raised at the end.
     damages: list[QuiesceError] = []
     manifests = _select_snapshots_to_copy(source, snapshot_id, source_cluster, damages)
 
-    copied: list[str] = []
+    copied_ids: list[str] = []
     change_files = 0
     throttle = Throttle(rate_limit)
     # A promotion marker records that another cluster replaced a primary. Copy the markers before the snapshots, or an
@@ -214,22 +215,23 @@ def copy_repository_snapshots(
     for manifest in manifests:
         with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
-                copied.append(manifest.snapshot_id)
+                copied_ids.append(manifest.snapshot_id)
 
-    # Unless one snapshot was requested, also copy the change files of each timeline (one cluster's history). Fill any
-    # gaps in the copy, then append new files.
+    # Unless one snapshot was requested, also copy each timeline's archive: the numbered change files that record one
+    # cluster's writes. A hole is a range of missing file numbers. Fill the target's holes, then append new files.
     timeline_ids = [] if snapshot_id else list_archived_timelines(source)
     for timeline_id in timeline_ids:
         if not source_cluster or any(manifest.timeline_id == timeline_id for manifest in manifests):
             with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
-                original = Archive(source, timeline_id)
-                copy = Archive(destination, timeline_id)
-                change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
-                change_files += copy_archive(original, copy, bar.update, throttle).files
-                # Report the first gap that remains, if any.
-                for hole in describe_archive(copy).lost_numbers:
+                source_archive = Archive(source, timeline_id)
+                target_archive = Archive(destination, timeline_id)
+                holes = describe_archive(target_archive).lost_numbers
+                change_files += fill_holes(source_archive, target_archive, holes, throttle)
+                change_files += copy_archive(source_archive, target_archive, bar.update, throttle).files
+                # Report the first hole that remains, if any.
+                for hole in describe_archive(target_archive).lost_numbers:
                     raise destination.build_damage_error(
-                        copy.format_name(hole.start), "it is also missing from the source"
+                        target_archive.format_name(hole.start), "it is also missing from the source"
                     )
 
     if damages:
@@ -237,14 +239,14 @@ def copy_repository_snapshots(
         output.print_message(f"The copy is incomplete, but all undamaged data was copied. See `{command}`.")
         raise damages[0]
 
-    text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
-    if already_present := len(manifests) - len(copied):
+    text = f"{format_amount(len(copied_ids), 'snapshots')} copied to {target}."
+    if already_present := len(manifests) - len(copied_ids):
         text += f" Already there: {format_amount(already_present, 'snapshots')}."
     if change_files:
         text += f"\n{format_amount(change_files, 'change files')} copied."
     protection = destination.protection
     text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
-    json_form = {"copied": copied, "snapshots": len(manifests), "change_files": change_files}
+    json_form = {"copied": copied_ids, "snapshots": len(manifests), "change_files": change_files}
     output.print_result(json_form, text, protection=protection.to_message())
 
 
@@ -283,8 +285,8 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     $ quiesce repository accept default
 
     The cluster stops using a repository whose id, encryption or lock period changes unexpectedly. Run this command to
-    confirm that the change was intended. You must also accept a repository before a policy can copy snapshots to it,
-    if its lock period is shorter than the source's. This command requires the `admin` role.
+    confirm that the change was intended. Also run it to let a policy copy snapshots to a repository that has a
+    shorter lock period than the source repository. This command requires the `admin` role.
     """
     snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
     status = snapshots.list_repositories(repository)[0].proto
@@ -390,6 +392,8 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     created with a new recovery key, and the old recovery key is removed.
     """
     repository_id, objects = _open_for_key_change(repository)
+    # Master keys encrypt the data. The repository stores them in one "key slot" per user key, encrypted with that key.
+    # `objects.keyring.user_key` is the user key that opened the repository, and is taken to be the cluster's key.
     recovery_key = _choose_or_create_key(objects, repository_id, recovery_key_file, RECOVERY_LABEL)
     if recovery_key == objects.keyring.user_key:
         raise InvalidRequest(
@@ -400,7 +404,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     # The cluster's key must come last. Backups use the old master key until the cluster's key can unlock the new one,
     # so both keys can decrypt every snapshot even if this command is interrupted.
     keys = {RECOVERY_LABEL: recovery_key, CLUSTER_LABEL: objects.keyring.user_key}
-    # A key slot stores the master keys, encrypted with one user key. Slots that neither key opens will be removed.
+    # For the prompt, find the slots that the rotation will remove: those that neither key opens.
     slots = repository_keys.read_key_slots(objects.inner)
     keyrings = (repository_keys.open_key_slots(objects.inner, repository_id, slots, [key]) for key in keys.values())
     kept_slots = {keyring.slot for keyring in keyrings if keyring}

@@ -114,7 +114,8 @@ def run_repository_check(
     if snapshot_id is None and source.repository:
         # Only a snapshot check can go through the coordinator, so a bare word is a directory, not a repository name.
         source = replace(source, repository=require_repository_address(source.repository))
-    if not source.is_direct:
+    uses_coordinator = not source.is_direct
+    if uses_coordinator:
         refuse_unused_key_file()
         if snapshot_id is None or locks_only:
             raise click.UsageError(

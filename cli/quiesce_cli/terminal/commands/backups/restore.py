@@ -271,6 +271,7 @@ def restore_snapshot(
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
     options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=source.target, standby=standby)
     local = _LocalCluster(data, **local_options) if data else None
+    # A file or a repository address is read by this process. Otherwise, the coordinator runs the restore.
     if file:
         _restore_from_file(output, file, source.passphrase_file, local, options)
     elif local:
@@ -468,7 +469,8 @@ def _restore_into_directories(
 ) -> None:
     """Restore a cluster into `local.data` on this machine, and print a summary. A dry run only performs the checks.
 
-    If `point` is set, the archived changes up to that point are applied on top of the snapshot in `manifest`.
+    This creates each node's data directory, but starts no daemons: the user runs `quiesce up` afterwards. If `point`
+    is set, the archived changes up to that point are applied on top of the snapshot in `manifest`.
     """
     from quiesce_core.repository.snapshots.restore_check import check_restorable
     from quiesce_node.data_directory import require_identity
@@ -595,8 +597,10 @@ def _restore_into_waiting_nodes(
 ) -> None:
     """Have the coordinator restore `source` into the empty nodes `members`, and print a summary.
 
-    If only some nodes finished an earlier restore, that restore is resumed at its original recovery point, so that
-    all nodes end up with the same data. A dry run only requests the plan.
+    1. Ask the nodes whether an earlier restore finished on only some of them. If so, reuse its recovery point, because
+       `latest` or `end` may have moved since, and all nodes must end up with the same data.
+    2. Resolve `source` to a snapshot (`manifest`) and, for a point-in-time restore, an archive position (`point`).
+    3. Run the restore. A dry run only requests the plan.
     """
     snapshots = connect_coordinator(source.coordinator, _SLOW_LINK_TIMEOUT_S).snapshots
     connect_nodes = partial(_connect_to_members, members, source.coordinator)
@@ -623,17 +627,17 @@ def _restore_into_waiting_nodes(
         with connect_nodes() as client:
             _wait_for_members(client, addresses, wait)
         # If changes were archived after the snapshot, reject `latest`, or warn if the user chose the snapshot by id.
-        get_end = partial(
+        fetch_archive_end = partial(
             _get_snapshot, output, source, manifest.snapshot_id, source_cluster=source.source_cluster, at=_END
         )
-        _check_later_changes(output, source, manifest, lambda: get_end().point)
+        _check_later_changes(output, source, manifest, lambda: fetch_archive_end().point)
     print_point(output, point)
 
     # Archived changes need to be replayed only if the recovery point is later than the snapshot.
     until = ChangePosition.from_message(point.position) if point else None
-    has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
+    replays_changes = until is not None and until != ChangePosition(manifest.log_position.index)
     arguments: dict[str, Any] = {
-        "until": until if has_changes else None,
+        "until": until if replays_changes else None,
         "repository": source.repository,
         "exclude_databases": options.exclusions.databases,
         "exclude_indexes": options.exclusions.indexes,
@@ -654,7 +658,7 @@ def _restore_into_waiting_nodes(
                 manifest.snapshot_id, members, on_progress=lambda report: show_progress(report.proto), **arguments
             ).proto
 
-    restored = decode_manifest(plan.point_manifest) if has_changes else manifest
+    restored = decode_manifest(plan.point_manifest) if replays_changes else manifest
     # If this command is repeated, the standby that it created earlier may have been promoted in the meantime.
     is_promoted = any(status.replication.role == CLUSTER_ROLE_PRIMARY for status in statuses)
     summary = RestoreSummary(manifest, restored, point, options, plan, is_promoted=options.standby and is_promoted)

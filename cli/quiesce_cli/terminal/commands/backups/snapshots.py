@@ -80,7 +80,8 @@ snapshots_group.add_command(run_diff)
 @click.option(
     "--readable",
     is_flag=True,
-    help="List only snapshots of databases that you can read. Does not require permission to view backups.",
+    help="List only snapshots of databases that you can read. Works even if your role does not allow listing all "
+    "backups.",
 )
 @add_bucket_time_option
 @add_source_options
@@ -407,9 +408,10 @@ def accept_loss(output: Output, repository: str, coordinator: str) -> None:
     1. A period of time can no longer be restored, because the clock jumped, a change file was lost, or a snapshot was
     deleted on purpose.
 
-    2. Backups are refused because the cluster was reinstalled or its disks were rolled back. The repository then holds
-    snapshots with the same cluster name, but with data that this cluster does not have. If you need that data, restore
-    one of those snapshots instead. If you accept the loss, they remain restorable and retention does not delete them.
+    2. Backups are refused because the cluster was reinstalled or its disks were rolled back. The repository still
+    holds the earlier snapshots, which contain data that the cluster no longer has. If you need that data, restore
+    one of those snapshots instead. If you accept the loss, they remain restorable and retention does not delete
+    them.
 
     3. A test cluster has used the same repository.
     """
@@ -449,9 +451,9 @@ def hand_over_snapshots(output: Output, source_cluster: str, repository: str, co
 
     $ quiesce snapshots hand-over --source-cluster 5cc2e3e0
 
-    Each policy of this cluster adopts the snapshots that the other cluster created under the same policy name, and may
-    then delete them. This applies to all of the policy's repositories. Manual snapshots, and snapshots that the other
-    cluster creates later, are not affected.
+    Snapshots are matched to policies by name. For example, this cluster's `nightly` policy takes over the other
+    cluster's `nightly` snapshots, and deletes them when they expire. This applies to all of the policy's
+    repositories. Manual snapshots, and snapshots that the other cluster creates later, are not affected.
 
     If any of these snapshots contains data that this cluster never had, you need the `purge` right, because deleting
     the snapshot could destroy the only copy.

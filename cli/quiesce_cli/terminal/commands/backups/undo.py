@@ -58,7 +58,7 @@ def undo_statement(
     coordinator: str,
     dry_run: bool,
     detach: bool,
-    **options: Any,
+    **options: Any,  # --user, --on-conflict, --allow-steps and --repository, passed unchanged to every job.
 ) -> None:
     """Revert statements or transactions while keeping all later changes.
 
@@ -67,33 +67,43 @@ def undo_statement(
     STATEMENT is an id from `quiesce history`. To revert everything that a script did, use --user and --since instead.
     Changed fields are reset to their old values, deleted records are recreated, and inserted records are deleted.
 
-    The undo runs as a background job, so Ctrl-C does not cancel it. An undo can itself be reverted, but only by its
-    statement id, not with --since.
+    The undo runs as a background job, so Ctrl-C does not cancel it. To revert an earlier undo, pass its id as
+    STATEMENT. --since never reverts an undo.
     """
     if not statements and since_ms is None:
         raise click.UsageError("Specify a STATEMENT id, or select statements with --user and --since.")
 
+    # The coordinator runs an undo as a recovery job. Normally this command starts two jobs: a dry run that finds the
+    # matching statements for the user to confirm, and then the real undo.
     recoveries = connect_coordinator(coordinator).recoveries
-    selection: dict[str, Any] = {
+    # `to_datetime(0)` is None, which leaves that bound unset.
+    filters: dict[str, Any] = {
         "since": to_datetime(since_ms or 0),
         "until": to_datetime(until_ms or 0),
         "database": database,
     }
-    # With --yes, skip the dry run, because the job makes the same checks before it writes. --detach still needs the
-    # dry run, because the user would not see the job fail.
-    if output.confirmed and not (dry_run or detach):
-        job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **selection, **options))
+
+    # With --yes there is nothing to confirm, and the real job repeats the dry run's checks before it writes. But
+    # --detach does not wait for that job, so only a dry run can show the user that those checks fail.
+    has_yes_option = output.confirmed
+    can_skip_dry_run = has_yes_option and not (dry_run or detach)
+    if can_skip_dry_run:
+        job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **filters, **options))
         follow_recovery(output, stream_protos(job.watch()))
         return
 
     def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
-        job = recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
+        """Start a job that writes nothing, and previews up to `change_limit` record changes (0 for all)."""
+        job = recoveries.undo(*statements, **filters, **options, dry_run=True, change_limit=change_limit)
         return stream_protos(job.watch())
 
-    def start_undo(plan: Job) -> Iterator[JobProgress]:
-        # Pass the confirmed ids, because the time range may include more statements by now.
-        undo = plan.recovery.request.undo.resolved
-        job = recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
+    def start_confirmed_undo(finished_dry_run: Job) -> Iterator[JobProgress]:
+        """Undo exactly the statements that the user confirmed. The filters might match more statements by now."""
+        request = finished_dry_run.recovery.request
+        data_statement_ids = request.undo.resolved.ids
+        # Schema changes cannot be undone. They are passed so that the job reports them as skipped.
+        schema_statement_ids = request.undo.resolved.schema_ids
+        job = recoveries.undo(*data_statement_ids, *schema_statement_ids, database=request.database, **options)
         return stream_protos(job.watch())
 
-    confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)
+    confirm_and_run(output, start_dry_run, start_confirmed_undo, dry_run=dry_run, detach=detach)

@@ -183,8 +183,7 @@ class PreparedRepositories:
 @click.option(
     "--staging",
     is_flag=True,
-    help="Configure a staging cluster for a copy of the backed-up data, without the user accounts. Requires "
-    "--from-kit.",
+    help="Configure a staging cluster to restore backups into. User accounts are not copied. Requires --from-kit.",
 )
 @click.option("--standby", is_flag=True, help="Configure a read-only standby cluster. Requires --from-kit.")
 @click.option(
@@ -220,8 +219,11 @@ def init_cluster(
     To rebuild a cluster after losing all of its hosts, use --from-kit, and specify only the settings that differ from
     the kit. If a repository was lost too, use --repository or --repositories to specify where to recreate it.
     """
+    # A recovery kit holds a cluster's settings, repository keys and certificate authority. There are three cases:
+    # - New cluster: there is no kit, so the repositories and the authority are created.
+    # - Rebuilt cluster or standby: the kit is the cluster's own (`own_kit`), so its contents are reused.
+    # - Staging: the kit only locates and unlocks the backups to restore. Everything else is created.
     kit = None if kit_path is None else read_kit(kit_path)
-    # Set only if this cluster continues the kit's cluster and inherits its settings. Staging only reads its backups.
     own_kit = None if staging else kit
     has_deployment = bool(host_texts) or kubernetes
     # Maps each error message to the condition that triggers it.
@@ -263,12 +265,12 @@ def init_cluster(
 
     directory = directory or Path(f"{name}-standby" if standby and not staging else name).absolute()
     # A standby shares its primary's cluster name, so its context needs another name to keep the primary's context.
-    context = parse_cluster_name("--directory", directory.name) if standby and hosts else name
+    context_name = parse_cluster_name("--directory", directory.name) if standby and hosts else name
     _refuse_finished_directory(directory)
     replaces_original = own_kit is not None and name == own_kit.cluster_name and not standby
     # Only a rebuilt cluster may take over the original's saved context. For Kubernetes (no hosts), none is saved.
     if hosts and not replaces_original:
-        _check_context_replaceable(context, directory)
+        _check_context_replaceable(context_name, directory)
     _check_addresses(addresses, directory, own_kit)
 
     # Validation is complete. Set up the repositories and the certificate authority, then write the files.
@@ -276,6 +278,7 @@ def init_cluster(
     try:
         # This also saves the keys in the "unfinished" marker file, so that a retry can open the same repositories.
         new_keys = _prepare_directory_and_keys(directory, hosts)
+        # The helpers below fill `prepared` with the repositories' addresses, keys and kit entries, and with warnings.
         prepared = PreparedRepositories()
         if own_kit is not None:
             _recover_repositories(prepared, own_kit, addresses, directory)
@@ -316,13 +319,13 @@ def init_cluster(
         # Write the kit late, because a retry never deletes it: it may be the operator's only copy.
         write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         if hosts:
-            prepared.warnings += _write_admin_context(context, authority, plan)
+            prepared.warnings += _write_admin_context(context_name, authority, plan)
         (directory / _UNFINISHED_MARKER).unlink()
         fsync(directory)
     except OSError as error:
         raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
 
-    _print_init_result(output, directory, context, plan, prepared)
+    _print_init_result(output, directory, context_name, plan, prepared)
 
 
 def _reject_conflicting_options(conflicts: Mapping[str, object]) -> None:
@@ -482,7 +485,10 @@ def _create_repositories(
 def _recover_repositories(
     prepared: PreparedRepositories, kit: RecoveryKit, addresses: Mapping[str, str], directory: Path
 ) -> None:
-    """Reopen the repositories in a recovery kit, restore their missing key objects, and record them in `prepared`.
+    """Make a recovery kit's repositories usable for a rebuilt cluster or standby, and record them in `prepared`.
+
+    This may write to each repository: it recreates lost key objects from the kit, and adds a new cluster key or
+    recovery key if the kit's key was removed. It then looks up the newest snapshot, as a candidate for the restore.
 
     `addresses` contains the addresses that the operator specified, by repository name. These repositories must be
     usable. Any other unusable repository only causes a warning, as long as one repository contains a snapshot.

@@ -215,7 +215,8 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
     $ quiesce nodes release-space 2
 
     A node keeps old versions of its data on disk while scans, queries, exports or backups are reading them. This
-    command discards those versions, so the affected operations either continue on another node or fail.
+    command discards those versions, which interrupts those operations. They continue on another node if they can,
+    and fail otherwise.
     """
     response = connect_cluster(cluster).admin.release_space(node_id).proto
     views = response.views

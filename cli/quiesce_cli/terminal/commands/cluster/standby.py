@@ -42,8 +42,8 @@ def expect_standbys(output: Output, count: int, coordinator: str) -> None:
 
     $ quiesce standby expect
 
-    The standby reports its status through the repository that it follows, so it needs write access to that
-    repository. To disable the alarm, use `--count 0`.
+    The standby writes status reports to the repository that it replicates from, and the primary reads them there.
+    The standby therefore needs write access to that repository. To disable the alarm, use `--count 0`.
     """
     connect_coordinator(coordinator).standby.expect(count)
     text = "The cluster expects no standby."

@@ -265,8 +265,12 @@ async def _announce_when_ready(
 async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
     """Save the cluster's addresses in a context, along with an admin token if the cluster uses TLS.
 
-    The context's previous token is reused if the cluster still lists it. Otherwise a new token is created, and an
-    admin user too if needed. The result contains the key `context`, plus `user` and `password` for a new user.
+    A context is a named connection profile, which lets later commands reach this cluster without logging in. Its
+    previous token is reused if it still belongs to an unlocked user. Otherwise this creates a token in the cluster,
+    and an admin user too if needed.
+
+    Returns:
+        Details for the welcome message: the `context` name, plus `user` and `password` if a user was created.
     """
     _, port = split_address(layout.coordinator)
     nodes = ",".join(layout.members.values())
@@ -282,8 +286,8 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
             token = previous.token if previous is not None else ""
             token_ids = tuple(info.id for user in users if not user.locked for info in user.tokens)
             # A token's id is a prefix of its hash.
-            is_known_token = hash_token(token).startswith(token_ids)
-            if not is_known_token:
+            can_reuse_token = hash_token(token).startswith(token_ids)
+            if not can_reuse_token:
                 # A restored cluster may have no user who can log in. Creating an admin is no privilege escalation,
                 # because the caller already holds the certificate authority's key, which grants all rights.
                 admin_name = _choose_admin_name(users)
@@ -334,11 +338,12 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
     commands = ["nodes", "import examples/world-3.2.49.json.gz --database world" if is_new else "databases"]
     if len(layout.members) > 1:
         commands.append("backup")
-    # After a test restore, the original cluster's context may have the same addresses but different credentials.
+    # Commands look up their credentials by address. After a test restore, that may find the original cluster's context,
+    # which has the same addresses but different credentials. The suggested commands must then specify our context.
     default_context = find_context_by_address(",".join(layout.addresses))
-    is_shadowed = default_context is not None and default_context[0] != access["context"]
-    option = f" --context {access['context']}" if is_shadowed else ""
-    lines += [f"  quiesce {command}{option}" for command in commands]
+    finds_other_context = default_context is not None and default_context[0] != access["context"]
+    context_option = f" --context {access['context']}" if finds_other_context else ""
+    lines += [f"  quiesce {command}{context_option}" for command in commands]
     lines += ["", "Press Ctrl-C here to stop all processes."]
     return "\n".join(lines)
 
@@ -393,23 +398,23 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
         while True:
             with contextlib.suppress(QuiesceError):
                 statuses = to_status_protos(await client.admin.statuses())
-                serving = {
+                ready_nodes = {
                     status.node_id: status
                     for _, status in statuses
                     if isinstance(status, NodeStatus) and _is_node_ready(status)
                 }
-                leaders = [node for node, status in serving.items() if status.role == NodeRole.NODE_ROLE_LEADER]
+                leaders = [node for node, status in ready_nodes.items() if status.role == NodeRole.NODE_ROLE_LEADER]
                 # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
                 removed_ids = (await client.admin.members()).removed_node_ids
                 # Do not wait for damaged nodes. A startup timeout would stop the cluster, which has to be running
                 # to repair or replace them.
-                lost_ids = {
+                damaged_ids = {
                     member.node_id
                     for member, status in statuses
                     if is_error(status, reasons.awaiting_replacement, reasons.node_repairing)
                 }
-                expected_ids = layout.members.keys() - {*removed_ids, *lost_ids}
-                if leaders and expected_ids <= serving.keys():
+                expected_ids = layout.members.keys() - {*removed_ids, *damaged_ids}
+                if leaders and expected_ids <= ready_nodes.keys():
                     return leaders[0]
             await asyncio.sleep(_POLL_INTERVAL_S)
 

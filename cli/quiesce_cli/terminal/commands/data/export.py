@@ -108,7 +108,8 @@ def run_export(
         return
 
     options_without_class_filters = replace(options, include_classes=None, exclude_classes=frozenset())
-    if plain or options_without_class_filters != ExportOptions():
+    has_json_only_options = plain or options_without_class_filters != ExportOptions()
+    if has_json_only_options:
         raise click.UsageError(
             "Some of these options only apply to JSON exports. "
             "To filter a Parquet export, use --include-class or --exclude-class."

@@ -426,7 +426,11 @@ async def import_via_coordinator(
     output: Output,
     skipped_file: SkippedRecordsFile | None,
 ) -> None:
-    """Upload a file for the coordinator to import, and display the progress and report that it streams back."""
+    """Upload a file for the coordinator to import, and display the progress and report that it streams back.
+
+    The report arrives as chunks of JSON. `import_file` returns it only on success, so the chunks are also collected
+    here, to print the report after a failure. Skipped records are written to `skipped_file` as they are reported.
+    """
     received_report = bytearray()
 
     def show_response(answer: models.ImportResponse) -> None:
@@ -439,10 +443,11 @@ async def import_via_coordinator(
                 progress.show_stage(stage.title, stage.done, stage.total or None, stage.unit)
             case "message":
                 details = msgspec.json.decode(response.message.facts, type=dict[str, Any])
-                if "skipped" in details and skipped_file is not None:
+                is_skipped_record = "skipped" in details
+                if is_skipped_record and skipped_file is not None:
                     skipped_file.write_record(details["skipped"])
                 # Text output lists skipped records in the final report instead.
-                if "skipped" not in details or output.json:
+                if not is_skipped_record or output.json:
                     output.print_message(response.message.text, **details)
             case "report":
                 received_report.extend(response.report)

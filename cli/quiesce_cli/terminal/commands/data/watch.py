@@ -36,8 +36,8 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
     Each transaction is printed once, in commit order, with a token that you can pass to --after to resume. If a node
     fails, the watch continues on another node. Long records are truncated unless you use --output json or wide.
 
-    This command reads the cluster's change log, which continuous backup enables. To turn it on, use `quiesce policies
-    create` with --continuous.
+    This command requires continuous backup, because it reads the change log kept for that purpose. To enable
+    continuous backup, use `quiesce policies create` with --continuous.
     """
     count = 0
     token = None
