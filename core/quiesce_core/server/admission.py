@@ -251,6 +251,7 @@ class Intake:
         be evicted in favor of another caller. A QuiesceError is sent to the caller as a gRPC status.
         """
         # Never evict a mutating call, because the eviction error tells the client that nothing was applied.
+        # Methods that need no authentication are the exception, or anyone could occupy their slots.
         is_evictable = access.is_public or not access.is_mutating
 
         async def handle_server_stream(_: object, context: Context) -> None:

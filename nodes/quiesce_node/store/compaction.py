@@ -21,8 +21,11 @@ def estimate_compaction_bytes(tables: Iterable[Table], base_level: int, dropped:
     """Return the worst-case number of bytes that a single compaction of a column family's tables could write.
 
     RocksDB merges all of level 0 with all of `base_level`. At any other level, it merges one table with the tables that
-    overlap it in the next level. If `dropped` ranges are given, only compactions of those ranges are considered, and
-    tables entirely within them produce no output.
+    overlap it in the next level.
+
+    `dropped` lists key ranges whose data was deleted. If it is given, the estimate is for compacting those ranges:
+    tables entirely within them produce no output, and merges that do not touch them are ignored. The merge of level 0
+    is always counted.
     """
     levels: dict[int, list[Table]] = {}
     for table in tables:

@@ -542,7 +542,8 @@ class BackupAttempt:
             except QuiesceError as error:
                 if not is_error(error, reasons.checksum_mismatch):
                     raise
-                # Compare the replicas before failing, to find out whether only this replica is at fault.
+                # This attempt will fail, but compare the replicas first: that takes the diverged ones out of service,
+                # so that the next attempt chooses a healthy replica.
                 checksum_error = error
                 draft = b""
                 snapshot_digests = ReplicaContentId(self._backup.node_id, mismatched=True)

@@ -88,8 +88,8 @@ class _BackupCommand(MutatingCommand):
 @click.option(
     "--create-repository",
     is_flag=True,
-    help="If the repository no longer exists, create an empty one with the same object lock period. Only works "
-    "for unencrypted repositories.",
+    help="If the repository no longer exists, create an empty one with the object lock period that it had. Only "
+    "works for unencrypted repositories.",
 )
 @click.option("--dry-run", is_flag=True, help="Show which replica would be used and why, without starting a backup.")
 @click.option(

@@ -58,7 +58,7 @@ def kit_group() -> None:
     "key_files",
     multiple=True,
     type=click.Path(path_type=Path),
-    help="File with additional repository keys that are not in the kit or in QUIESCE_KEY_FILE. Can be repeated.",
+    help="Also look in this file for repository keys to store in the kit. Can be repeated.",
 )
 @webhook_option
 @heartbeat_option

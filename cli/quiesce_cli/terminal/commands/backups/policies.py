@@ -380,7 +380,7 @@ def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
     $ quiesce policies run nightly
 
     If the policy is already running a backup, the new backup is queued. Use `quiesce jobs` to follow its progress.
-    The extra backup does not cause any scheduled snapshot to be deleted sooner.
+    The policy's retention rules keep the same scheduled snapshots as they would without this extra backup.
     """
     policies = connect_coordinator(coordinator, TIMEOUT_S).policies
     if wait:
