@@ -77,7 +77,7 @@ class RestoreSummary:
             "To be restored:" if self.options.dry_run else "Restored:",
             *(f"  {escape_to_single_line(text)}" for text in restored_parts or ["nothing"]),
             self._format_policies(),
-            f"Backups never include the audit log, past jobs, {_OWN_FILES}. Use `--output json` for details.",
+            f"The audit log, past jobs, {_OWN_FILES} are never backed up. Use `--output json` for details.",
             *(f"Left out: {escape_to_single_line(text)}" for text in self._list_omissions()),
             *(f"Warning: {text}" for text in self._list_warnings()),
         ]

@@ -222,7 +222,7 @@ def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]
         return []
     definition = schema.get_class(statement.name)
     if not statement.unsafe:
-        schema.check_no_graph_records(definition.name, "delete them first, or add UNSAFE")
+        schema.check_no_graph_records(definition.name, "delete its records first, or add UNSAFE")
     return [SchemaChange(drop_class=definition.name)]
 
 

@@ -462,7 +462,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Node 1 at ... already contains data. ...
+            quiesce.errors.QuiesceError: Cannot restore into node 1 at ... already contains data. ...
         """
         return self._thread.run(
             self._async_client.restore(
@@ -516,7 +516,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: Node 1 at ... already contains data. ...
+            quiesce.errors.QuiesceError: Cannot restore into node 1 at ... already contains data. ...
         """
         return self._thread.run(
             self._async_client.plan_restore(
