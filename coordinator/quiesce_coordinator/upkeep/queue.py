@@ -247,7 +247,7 @@ class WorkQueue:
         Requests are retried for many minutes before they fail, but the status must show the cause much sooner.
         """
         if (entry := self._entries.get(key)) is not None and outage != entry.outage:
-            log.debug("upkeep waits" if outage else "upkeep waits no longer", **key._asdict(), cause=outage)
+            log.debug("upkeep blocked" if outage else "upkeep unblocked", **key._asdict(), cause=outage)
             entry.outage = outage
             self._policies.changed.set()
 

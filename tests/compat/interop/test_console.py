@@ -1,4 +1,4 @@
-"""The console's statements give what the real engine gives."""
+"""Console statements return the same results as in the real OrientDB engine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from quiesce_core.orientdb import import_database
 from tests.compat.interop.sql_rows import normalize_order, run_on_orientdb, run_on_quiesce
 
 STATEMENTS = Path(__file__).with_name("console_statements.sql")
-# Lists of these have no order of their own.
+# Matches graph traversals, which return lists in no defined order.
 _OF_NO_ORDER = re.compile(r"\b(out|in|both|outE|inE|bothE)\(|neighbours\.")
 
 
@@ -38,6 +38,7 @@ def compare(engine: OrientDbEngine, world: str, session: ConsoleSession) -> list
     """Run each statement on both sides; return where they differ."""
     differences = []
     pieces = list(split_script(STATEMENTS.read_text(encoding="utf-8")))
+    # Guards against passing because the script was split into too few statements.
     assert len(pieces) >= 50
     for piece in pieces:
         statement = parse_statement(piece.text)
@@ -47,7 +48,7 @@ def compare(engine: OrientDbEngine, world: str, session: ConsoleSession) -> list
             expected = normalize_order(expected)
             found = normalize_order(found)
         if isinstance(statement, Select) and not statement.order_by:
-            # In any order.
+            # Without ORDER BY, the row order is undefined.
             expected, found = sorted(expected), sorted(found)  # type: ignore[arg-type]
         if expected != found:
             outcomes = f"  engine: {_short(expected)}\n  here:   {_short(found)}"

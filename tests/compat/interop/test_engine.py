@@ -1,4 +1,4 @@
-"""dev/harness/orientdb/engine.py: that what it says of the real OrientDB is so, and that it cannot hang."""
+"""The harness in dev/harness/orientdb/engine.py reports OrientDB's results accurately and cannot hang."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_rows_keep_their_types(engine: OrientDbEngine) -> None:
             "area": {"type": "DECIMAL", "value": "3.10"},
             "size": {"type": "SHORT", "value": 7},
             "tags": {"type": "LIST", "value": [{"type": "STRING", "value": "a"}, {"type": "INTEGER", "value": 2}]},
-            # A literal with a point is a float to the engine.
+            # The engine parses a literal with a decimal point as a FLOAT.
             "at": {"type": "MAP", "value": {"lat": {"type": "FLOAT", "value": "0.5"}}},
         }
         [count] = engine.sql(name, "SELECT count(*) AS n FROM City")
@@ -39,13 +39,14 @@ def test_engine_reports_errors_and_enforces_limits(engine: OrientDbEngine) -> No
     with engine.database("bounds", storage="MEMORY") as name:
         with pytest.raises(EngineFailed, match="OCommandSQLParsingException"):
             engine.sql(name, "SELEKT")
+        # A new database has three users, one more than this row limit.
         with pytest.raises(EngineFailed, match="more than 2 rows"):
             engine.sql(name, "SELECT FROM OUser", rows=2)
         assert len(engine.sql(name, "SELECT FROM OUser")) == 3
 
 
 def test_hung_engine_is_killed(engine: OrientDbEngine, tmp_path: Path) -> None:
-    del engine  # only to be skipped where there is none
+    del engine  # The fixture only skips the test if OrientDB is unavailable.
     with OrientDbEngine(tmp_path) as other:
         other.create("x", storage="MEMORY")
         other.pause()

@@ -1,4 +1,4 @@
-"""The programs in Go and Java, built from the proto files alone, with the default settings of their gRPC."""
+"""The Go and Java examples build from the proto files alone and work with the default gRPC settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RUN_S = 90
 
 @pytest.fixture(autouse=True)
 def plain_jvm(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Java would announce the options of the other tests in the output of the example."""
+    """Unset the JVM options that other tests use, because Java would print them in the example's output."""
     monkeypatch.delenv("JDK_JAVA_OPTIONS", raising=False)
 
 
@@ -42,7 +42,7 @@ def commands(language: str, *, until: str) -> str:
 
 
 class ExampleProject:
-    """A copy of the programs in one language, which has nothing of Quiesce but the proto files."""
+    """A copy of one language's examples, with no other part of Quiesce except the proto files."""
 
     def __init__(self, directory: Path, language: str, tool: str) -> None:
         if shutil.which(tool) is None:
@@ -134,6 +134,7 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     assert list(output(query)) == ['{"name":"Earth","moons":1}', '{"name":"Mars","moons":2}']
     assert daemon.stop() == 0
 
+    # The program writes 200 records, one for each year from 1801 to 2000. The leader is killed after the 50th.
     essentials = start(str(tools / "essentials"), cluster.addresses, cluster.coordinator_address, directory=tmp_path)
     said = []
     for line in output(essentials):

@@ -1,6 +1,6 @@
-"""Generated changes store the records of the real engine, a documented difference, or are refused.
+"""Each generated change stores the same records as in OrientDB, differs in a documented way, or is refused.
 
-Before each change, a database in memory gets the records of the engine. So one difference causes no others.
+The engine's records are copied to an in-memory database before each change, so one difference cannot cause others.
 `CHANGES=2000 SEED=7 make test-interop` runs more of them.
 """
 
@@ -38,7 +38,7 @@ from tests.support.cluster.database import SqlDatabase
 
 CHANGE_COUNT = int(os.environ.get("CHANGES") or 200)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
-# Then the records are made again, because changes delete many values.
+# The records are recreated after each round, because the changes delete many values.
 CHANGES_PER_ROUND = 25
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much.
@@ -137,6 +137,7 @@ def test_generated_changes_are_right_or_refused(pair: DatabasePair) -> None:
     differences = [details[:1_000] for verdict, details in outcomes if verdict == "different"]
     assert not differences, "\n".join(differences)
     accepted = CHANGE_COUNT - verdicts["failed in OrientDB"]
+    # Statements that fail in OrientDB are not compared, so most must succeed for the test to be meaningful.
     assert accepted >= 0.8 * CHANGE_COUNT, verdicts
     assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
@@ -166,8 +167,9 @@ def test_times_follow_the_time_zone_of_the_database(pair: DatabasePair) -> None:
     for text in (
         "INSERT INTO D SET k = 1",
         "INSERT INTO T SET k = 1, day = '1990-05-17', t = '2020-01-02 00:30:00'",
-        # The hour that occurs twice.
+        # 02:30 occurs twice on this day, when daylight saving time ends.
         "INSERT INTO T SET k = 2, day = '2020-10-25 23:59:59', t = '2020-10-25 02:30:00'",
+        # 1577919600000 ms is 2020-01-02 00:00 in Rome, but still January 1 in UTC. `t` is just after the skipped hour.
         "INSERT INTO T SET k = 3, day = 1577919600000, t = '2020-03-29 03:30:00'",
         "UPDATE T SET day = t, x = date('2020-07-01 12:00:00') WHERE day = '2020-01-02'",
         "UPDATE T SET x = date('17/05/1990 7', 'dd/MM/yyyy H', 'Asia/Tokyo') WHERE t + 1000 >= '2020-01-02'",

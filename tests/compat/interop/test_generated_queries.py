@@ -41,7 +41,8 @@ from tests.support.cluster.database import SqlDatabase
 QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
 QUERIES_PER_SEED = 1_000
-# Of the queries that use no index, one of so many runs on the node.
+# Every nth query also runs on the node, even if it uses no index. 9 is coprime to the cycle of four generators, so
+# all of them are sampled.
 NODE_SAMPLE_STEP = 9
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
@@ -50,7 +51,7 @@ MAX_EXCUSED_SHARE = 0.15 if QUERY_COUNT <= QUERIES_PER_SEED else 0.1
 
 
 def run_or_refuse(text: str, run_select: Callable[[Select], Iterable[SqlRow | Row]]) -> list[str] | None:
-    """Return the rows of a query here, or None if it is refused."""
+    """Return the rows that Quiesce produces for a query, or None if it refuses the query."""
     try:
         return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
     except (InvalidStatement, StatementNotSupported, UnfitValue):
@@ -67,7 +68,7 @@ def uses_index(text: str, schema: Schema) -> bool:
 
 
 def judge_query(text: str, engine_rows: list[dict[str, Any]] | None, rows: list[str] | None, run: RunSelect) -> str:
-    """Return how the answers to a query relate. None stands for an error."""
+    """Compare OrientDB's rows with Quiesce's and return the verdict. Rows are None if the query failed."""
     if engine_rows is None:
         return "failed in OrientDB"
     if rows is None:
@@ -129,6 +130,7 @@ def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path
     print(dict(verdicts))
     assert not differences, "\n".join(differences)
     accepted = QUERY_COUNT - verdicts["failed in OrientDB"]
+    # Queries that fail in OrientDB are not compared, so most must succeed for the test to be meaningful.
     assert accepted >= 0.8 * QUERY_COUNT, verdicts
     assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts

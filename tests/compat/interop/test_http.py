@@ -21,6 +21,7 @@ from tests.compat.interop.http_requests import DIFFERENT, SAME, SQL, render_page
 PAGE = ROOT / "docs" / "http.md"
 
 _RID = re.compile(r'"#(\d+:\d+)"')
+# Response fields that describe the execution rather than the result. They are not compared.
 _RUN = ("dbStats", "executionPlan", "elapsedMs")
 
 
@@ -33,7 +34,7 @@ class HttpResponse(NamedTuple):
 def send_request(
     port: int, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
 ) -> HttpResponse:
-    """Return an answer without what depends on the run: ids, times, the order of keys, and the words of errors."""
+    """Send a request and return the response, normalized to ignore ids, timings, key order and error wording."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     credentials = {"Authorization": f"Basic {base64.b64encode(b'root:correct horse').decode()}"}
     text = body if body is None or isinstance(body, str) else json.dumps(body)
@@ -56,7 +57,7 @@ def _comparable(content: str) -> Any:
     if not isinstance(found, dict):
         return found
     if "errors" in found:
-        # The name of the class, which clients read.
+        # Keep only the exception class name, which clients parse.
         return [error["content"].partition(":")[0] for error in found["errors"]]
     graph = found.get("graph", {})
     for name in _RUN:
@@ -94,7 +95,7 @@ def resolve_record_names(port: int, text: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """OrientDB's server, by its port."""
+    """Run OrientDB's server and yield its port."""
     try:
         fetch_jars()
     except EngineUnavailable as error:
@@ -105,7 +106,7 @@ def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def quiesce(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """`quiesce web`, by its port. Its cluster has no TLS and no users, so it accepts every password."""
+    """Run `quiesce web` and yield its port. Its cluster has no TLS and no users, so it accepts any password."""
     directory = tmp_path_factory.mktemp("cluster")
     with Cluster(directory, size=1) as cluster, run_web_server(cluster, directory) as (port, _):
         yield port
@@ -124,6 +125,7 @@ def test_both_servers_give_the_same_responses(orientdb: int, quiesce: int) -> No
             for port in (orientdb, quiesce)
         )
         found.append(((method, path, body, headers), theirs.status, ours.status, reason))
+        # The responses must differ if and only if a reason is documented.
         if (theirs == ours) is bool(reason):
             wrong.append(f"{request}, {reason or 'the same'}\n  OrientDB: {theirs}\n  Quiesce:  {ours}")
     assert not wrong, "\n".join(wrong)

@@ -1,4 +1,4 @@
-"""tests/compat/interop/known_differences.py: each rule explains what it is for, and nothing near it."""
+"""Each rule in tests/compat/interop/known_differences.py matches its own difference, but not similar ones."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from quiesce_core.orientdb import Differences, compare_exports, survey_export
 from quiesce_core.records.differences import Difference
 from tests.compat.interop.known_differences import LIMITS, ExportContext, explain_difference
 
+# There is no record #9:77, so links to it are dangling.
 RECORDS: list[dict[str, Any]] = [
     {"@rid": "#3:0", "@type": "f", "value": 'say "no"'},
     {
@@ -29,10 +30,10 @@ RECORDS: list[dict[str, Any]] = [
         "map": {"a": "#9:1", "b": "#9:77"},
         "empty": "",
         "byte": 7,
-        "low": -100,
+        "low": -100,  # OrientDB turns a BYTE below -99 into an integer.
         "nan": "NaN",
         "nothing": None,
-        "day": 86_400_000,
+        "day": 86_400_000,  # 1970-01-02, in milliseconds
         "float": 1e30,
         "at": {"@type": "d", "@version": 0, "when": 1_234, "@fieldTypes": "when=t"},
         "a=b": 7,
@@ -68,7 +69,7 @@ def explain_differences(tmp_path: Path, right: list[dict[str, Any]], exporter: i
 def change_record(
     number: int, fields: dict[str, Any], codes: dict[str, str | None] | None = None
 ) -> list[dict[str, Any]]:
-    """The records, with other fields and types in one of them."""
+    """Return a copy of RECORDS with new values and type codes at index `number`. A code of None removes the type."""
     records: list[dict[str, Any]] = json.loads(json.dumps(RECORDS))
     records[number] |= fields
     entries = records[number].get("@fieldTypes", "").split(",")
@@ -97,10 +98,12 @@ def test_equal_exports_have_no_differences(tmp_path: Path) -> None:
         (2, {}, {"nothing": None}, "type-of-null"),
         (2, {}, {"n": None}, None),
         (2, {"n": 8}, {}, None),
+        # OrientDB drops the milliseconds, so 1,234 ms becomes 1 s.
         (2, {"at": RECORDS[2]["at"] | {"when": "1970-01-01 00:00:01"}}, {}, "embedded-date"),
         (2, {"at": RECORDS[2]["at"] | {"when": "1970-01-01 00:00:02"}}, {}, None),
         (2, {}, {"day": "t"}, "date-code"),
         (2, {"day": 0}, {"day": "t"}, None),
+        # The first value rounds to the same 32-bit float as 1e30. The second does not.
         (2, {"float": 1.0000000001e30}, {}, "number-text"),
         (2, {"float": 1.001e30}, {}, None),
         (2, {}, {"map": None}, "link-map"),
@@ -133,6 +136,7 @@ def test_each_rule_explains_its_difference(
 
 def test_links_of_old_engines_have_their_types(tmp_path: Path) -> None:
     right = change_record(2, {}, {"text": "x"})
+    # Exporter version 9 is the first that writes links with a type.
     assert explain_differences(tmp_path, right, exporter=8) == [None]
     assert explain_differences(tmp_path, right, exporter=9) == ["rid-text"]
 

@@ -1,4 +1,4 @@
-"""Links that engines up to 1.7 wrote without a type lead where the real OrientDB finds them, also with other ids."""
+"""Untyped links written by OrientDB 1.7 and earlier resolve as in the real engine, even after renumbering."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.compat.interop.export_files import CASES
 from tests.compat.interop.round_trip import RoundTripRunner
 from tests.compat.interop.sql_rows import Outcome, normalize_order, run_on_orientdb, run_on_quiesce
 
-# None of the answers names a record id, so they are the same in all ways.
+# No result contains a record id, so the results are the same in every import mode.
 WAYS = {
     "as in the file": ImportOptions(),
     "renumbered": ImportOptions(preserve_cluster_ids=False, preserve_rids=False),
@@ -44,7 +44,7 @@ ALL_TYPES = [
     "SELECT count(*) AS edges FROM Knows",
     "SELECT name, out().name AS out, in().name AS in FROM Person",
 ]
-# Vertices of 1.3 are of a class that 3.2 does not take for vertices if the database has its own class V.
+# OrientDB 3.2 does not recognize the vertex class of 1.3 if the database has its own class V.
 WITHOUT_GRAPH = [text for text in ALL_TYPES if "Person" not in text]
 AS_1_6 = Path("all-types-1.6.json")
 SMALL = [
@@ -72,7 +72,7 @@ async def test_legacy_links_resolve_as_in_orientdb(
     found: dict[str, list[Outcome]] = {}
     async with AsyncClient(passages.addresses, timeout=30) as client:
         for number, (way, options) in enumerate(WAYS.items()):
-            # If the test fails, the files that are left there disturb no other test.
+            # The name varies so that files left behind by a failure do not affect other tests.
             name = f"{file.name.partition('.')[0]}-{number}"
             try:
                 if options.merge:
@@ -107,7 +107,7 @@ def run_on_both(statements: list[str], session: ConsoleSession, engine: OrientDb
 
 
 async def occupy_ids(client: AsyncClient) -> None:
-    """Make a database in which other record clusters have the ids of the file."""
+    """Create a database whose record clusters collide with the export's cluster ids, which go up to 20."""
     await client.create_database("old")
     taken = [RecordCluster(id=number, name=f"taken_{number}") for number in range(6, 24)]
     await client.raw.alter_schema("old", [SchemaChange(create_cluster=one) for one in taken])

@@ -23,6 +23,7 @@ from quiesce_cli.terminal.main import run
 
 IMPORTS = {
     "world": EXAMPLES / "world-3.2.49.json.gz",
+    # Characters 10 to 12 are the version: all-types-1.7.json.gz becomes the database `types17`.
     **{f"types{path.name[10:13].replace('.', '')}": path for path in sorted(EXAMPLES.glob("all-types-*"))},
 }
 # The files `all-types` declare few properties. The class Every has one of each type, with two values.
@@ -35,7 +36,7 @@ EVERY_TYPE: dict[str, tuple[Any, Any]] = {
     "FLOAT": (Float(1.5), Float(6.4)),
     "DOUBLE": (0.1, -1e15),
     "DECIMAL": (Decimal("1234567890123456789.123456789012345678"), Decimal("-0.10")),
-    # Before 1582, Spark once had another calendar.
+    # Older Spark versions used a different calendar for dates before 1582.
     "DATE": (date(1000, 3, 1), date(2026, 12, 26)),
     "DATETIME": (datetime(1000, 3, 1, 1, 2, 3, 4000, UTC), datetime(9999, 12, 31, 23, 59, 59, 999000, UTC)),
     "STRING": ("é中 😀\0", ""),
@@ -57,7 +58,7 @@ _NUMBERS = ("BYTE", "SHORT", "INTEGER", "LONG", "FLOAT", "DOUBLE", "DECIMAL")
 
 @dataclass(frozen=True)
 class Engine:
-    """How to ask an engine. `sums` has the terms that are added up, by the type of a property."""
+    """A query engine that reads Parquet. `sums` maps a property type to the SQL expression to sum."""
 
     query: Callable[[list[str], list[str]], tuple[Any, ...]]
     quote: str
@@ -78,7 +79,7 @@ def reader(request: pytest.FixtureRequest) -> Iterator[Engine]:
         return
     from pyspark.sql import SparkSession
 
-    # Its time zone must not matter.
+    # Use a zone other than UTC, because the session time zone must not affect the results.
     builder = SparkSession.builder.master("local[1]").config("spark.sql.session.timeZone", "Asia/Tokyo")
     with builder.config("spark.ui.enabled", "false").getOrCreate() as spark:
         yield Engine(
@@ -113,7 +114,7 @@ def create_every_type(client: Client) -> None:
 
 
 def list_sums(schema: Schema, class_name: str, engine: Engine) -> Iterator[tuple[str, str, float]]:
-    """Yield aggregates in our SQL and in that of an engine, and the share by which their results may differ."""
+    """Yield each aggregate in our SQL and in the engine's SQL, with the relative tolerance for the results."""
     yield "count(*)", "count(*)", 0
     yield "sum(@version)", "sum(_version)", 0
     types = {
@@ -147,7 +148,7 @@ def test_parquet_readers_match_sql_counts_and_sums(cluster: Cluster, reader: Eng
         for class_name in (dataset["class_name"] for dataset in datasets if dataset["records"]):
             if class_name is None:
                 continue
-            # A class of our SQL includes its sub-classes.
+            # In our SQL, a query on a class includes its subclasses.
             folders = [
                 str(export / dataset["directory"])
                 for dataset in datasets
@@ -159,5 +160,5 @@ def test_parquet_readers_match_sql_counts_and_sums(cluster: Cluster, reader: Eng
             results = reader.query([theirs for _, theirs, _ in sums], folders)
             for number, ((ours, _, tolerance), result) in enumerate(zip(sums, results, strict=True)):
                 expected = pytest.approx(row[f"c{number}"], rel=tolerance) if tolerance else row[f"c{number}"]
-                # Without values, our sum is 0, and that of standard SQL is null.
+                # The sum of no values is 0 in our SQL, but null in standard SQL.
                 assert (result or 0) == expected, f"{ours} of {class_name}"

@@ -1,4 +1,4 @@
-"""P10: what was written at random into Quiesce, the real OrientDB takes whole."""
+"""P10: random data written to Quiesce imports intact into the real OrientDB."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def test_random_writes_round_trip_through_orientdb(passages: RoundTripRunner, se
     assert passage.refused == ""
     assert [str(one) for one in passage.unexplained] == []
     assert passage.changed_on_the_way_back == []
+    # A loose lower bound: 150 transactions of 1 to 8 operations, 70% of them creates, create about 470 records.
     assert passage.records > 200
     assert passage.limits["versions"]
 
@@ -58,6 +59,7 @@ def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
     with engine.database("lists", storage="MEMORY"):
         engine.import_file("lists", ours, OPTIONS)
         [row] = engine.sql("lists", "SELECT mixed.size() AS size FROM Item WHERE mixed IS DEFINED")
+        # The import kept all three links, so it is the export that drops one.
         assert row["fields"]["size"]["value"] == 3
         engine.export_file("lists", theirs)
     [difference] = compare_exports(ours, theirs, versions=False).listed

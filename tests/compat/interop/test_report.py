@@ -1,4 +1,4 @@
-"""tests/compat/interop/report.py: the page says what was found."""
+"""The page rendered by tests/compat/interop/report.py shows the round-trip results."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tests.compat.interop.round_trip import RoundTripResult
 
 
 def test_report_page_lists_the_results() -> None:
+    # 13 and 11 are the files' exporter versions.
     good = RoundTripResult(
         "good.json", "3.2.34", 13, records=1_234, changed={"#1:1"}, limits=Counter(versions=9, policies=2)
     )

@@ -1,4 +1,4 @@
-"""P10: what Quiesce exports, the real OrientDB takes whole; what OrientDB exports, Quiesce takes whole."""
+"""P10: the real OrientDB imports Quiesce's exports intact, and Quiesce imports OrientDB's exports intact."""
 
 from __future__ import annotations
 

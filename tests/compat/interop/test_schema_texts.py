@@ -1,4 +1,4 @@
-"""Texts of the schema that OrientDB's importer reads wrongly if they are written as its own export writes them."""
+"""Quiesce exports schema strings in a form that OrientDB can import, even where it misreads its own export."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ async def test_inserts_get_their_default_values(
         engine.sql(name, "CREATE SEQUENCE s TYPE ORDERED")
         [row] = engine.sql(name, "INSERT INTO T SET re = '\"a1\"'")
         fields = {key: value["value"] for key, value in row["fields"].items()}
+        # The default is `sequence("s").next()`, and this is the sequence's first value.
         assert fields["v"] == "1"
         assert (fields["w"], fields["both"], fields["re"]) == ("it''s", "a@b", '"a1"')
         assert isinstance(fields["d"], int)

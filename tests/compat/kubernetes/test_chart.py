@@ -20,12 +20,14 @@ from tests.compat.kubernetes.box import Box, CommandFailed, read_commands
 
 pytestmark = pytest.mark.timeout(1800, func_only=True)
 
+# lab/kubernetes.sh runs the image registry and MinIO at this IP address.
 REGISTRY = "10.77.0.1:5000"
 S3_ENDPOINT = "endpoint=http://10.77.0.1:9000"
 QUIESCE = "kubectl exec deployment/quiesce-coordinator -- quiesce"
 UPGRADE = "helm upgrade quiesce deploy/helm/quiesce --reset-then-reuse-values"
 INSTALLATION = "From nothing to a backup"
 WRITER_MACHINE = "machine-1"
+# The recovery point objective: a disaster must lose less than 5 s of writes.
 RPO_NS = 5 * 10**9
 # Patterns for the placeholders of the guide.
 LAB_VALUES = {
@@ -190,6 +192,7 @@ def test_rolling_restart_fails_no_write(box: Box) -> None:
 def test_upgrade_refuses_changes_to_immutable_values(box: Box) -> None:
     with pytest.raises(CommandFailed, match="is named `shop`"):
         box.run(f"{UPGRADE} --set clusterName=other")
+    # Any size other than the installed one would do.
     with pytest.raises(CommandFailed, match="--cascade=orphan"):
         box.run(f"{UPGRADE} --set storage=70Gi")
     # After the loss of the site, the release has these values.
@@ -212,6 +215,7 @@ def test_accidental_scale_down_is_refused(box: Box) -> None:
                 box.run(mistake)
             assert "would stop members" in box.run("kubectl logs job/quiesce-check-members")
             assert len(list_machines(box, "quiesce-node")) == 5
+        # The revision after `small_revision` is the one that scaled up to five nodes.
         follow_guide(box, "If Helm refuses", replacements={"REVISION": str(small_revision + 1)})
         wait_until_healthy(box, 5)
         assert box.run(list_pod_ids) == pod_ids
@@ -256,7 +260,7 @@ def test_lost_machine_is_replaced(box: Box) -> None:
 
 
 def test_lost_majority_is_salvaged(box: Box) -> None:
-    # A follower survives, because the leader has every acknowledged write.
+    # Keep a follower: it is the harder case, because the leader has every acknowledged write.
     leader = find_leader(box, "quiesce-node")
     survivor, follower = sorted(list_machines(box, "quiesce-node").keys() - {leader})
     with check_writes(box, is_disaster=True):

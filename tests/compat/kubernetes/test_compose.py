@@ -29,12 +29,13 @@ def test_compose_survives_lost_volumes(cluster_box: Box) -> None:
         box.run(f"{COMPOSE} up --detach --no-build")
         box.wait_for(f"{QUIESCE} policies show nightly")
         box.run(f"{QUIESCE} console -c 'CREATE DATABASE shop; CREATE CLASS Item; INSERT INTO Item SET n = 4711'")
-        # One of them does not lead, and must name an address of the leader that other containers can reach.
+        # One coordinator is not the leader. It must redirect to an address that other containers can reach.
         for coordinator in ("coordinator-1", "coordinator-2"):
             box.run(f"{QUIESCE} backup --coordinator {coordinator}:7100")
 
         replace_volume, salvage = read_commands("install.md", "A volume is lost")
         box.run(PRELUDE + replace_volume)
+        # The node rejoins as a new member, so it gets the next unused id, 4.
         box.wait_for(f"{QUIESCE} nodes | grep -E '^4 +node-2:7101 +(follower|leader) +serving'")
 
         box.run(PRELUDE + replace_volume.replace("node-2", "node-{2,3}"))

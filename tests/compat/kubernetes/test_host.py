@@ -1,4 +1,4 @@
-"""The wheels and the Debian package in dist/ work on a Debian without a compiler, and the units under systemd."""
+"""The wheels and the Debian package in dist/ work on Debian without a compiler, and the units run under systemd."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ def test_wheels_pass_the_tutorial(host: Box) -> None:
 def check_serves_and_backs_up(host: Box) -> None:
     host.wait_for("quiesce console --database shop -c 'SELECT name FROM Item' | grep Ada")
     host.wait_for("quiesce policies")
+    # 2480 is the default port of `quiesce web`.
     host.wait_for("curl --silent --fail --output /dev/null http://127.0.0.1:2480/")
     host.run("quiesce backup")
 

@@ -135,7 +135,14 @@ def test_restore_source_is_ambiguous_after_trial_restore_of_idle_cluster(tmp_pat
             ids = read_id(production), read_id(trial)
         unseen = production.restore("--at", "end", "--dry-run")
         assert ids[0] in unseen.output + unseen.error
-        production.try_run("status")
+        markers = PromotionMarkers(open_repository(production.address), ids[0])
+
+        def has_noticed_trial() -> bool:
+            # The status triggers a check of the repository, but these checks are rate limited.
+            production.try_run("status")
+            return ids[1] in markers.list_trials()
+
+        until(has_noticed_trial, 60, "production has recorded the trial")
     for source in (["latest"], ["--at", "end"]):
         answer = production.restore(*source)
         assert answer.code == reasons.several_clusters.exit_code, answer

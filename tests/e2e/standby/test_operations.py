@@ -137,7 +137,7 @@ def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, pr
     with reader.open("docs/guide/standby-certificates.md") as follow_up_to:
         follow_up_to("certs rotate")
         too_early = site.try_run("certs", "rotate", "--directory", str(authorities[1]), "--from-kit", str(site.kit))
-        assert "no newer" in too_early.error
+        assert "is not newer" in too_early.error
         follow_up_to("--from-kit")
         assert "standby-certificates.md" in site.run("status")
         follow_up_to("certs issue")

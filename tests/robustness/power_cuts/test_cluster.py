@@ -1,4 +1,4 @@
-"""The power of three nodes, the coordinator and the repository fails at once, while an application writes."""
+"""Three nodes, the coordinator and the repository lose power simultaneously while an application writes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _DAMAGE_WORDS = ("damaged", "diverged", "repair", "gap", "missing", "check-faile
 
 @dataclass
 class Site:
-    """A cluster, and what it has promised so far."""
+    """A cluster, with the writes, snapshots and archive position that it has reported as durable."""
 
     machine: Machine
     cluster: Cluster
@@ -77,7 +77,7 @@ class Site:
         assert self.writer.wrong(versions, position.log_index) == []
 
     def restart_and_check(self) -> None:
-        # First, because the running cluster could archive lost changes again, or repair a node.
+        # Check before the restart, because a running cluster could archive lost changes again or repair a node.
         self.check_files()
         acknowledged = {number: rid for number, (rid, _) in self.writer.created.copy().items()}
         self.cluster.start()
@@ -103,6 +103,8 @@ class Site:
 
 @pytest.fixture
 def site(machine: Machine, tmp_path: Path) -> Iterator[Site]:
+    # The small retention lets `write_bulk` trigger log compaction. With half the default lease, a replica returns to
+    # service sooner after an interrupted backup.
     cluster = Cluster(tmp_path, node_options={"log-retention": "4MiB"}, coordinator_options={"lease": "15s"})
     for path in (cluster.repository, *map(cluster.data, cluster.nodes)):
         machine.add_disk(path)
@@ -131,7 +133,7 @@ def start_backup(site: Site, held: list[Path]) -> None:
 
 
 def write_bulk(site: Site, held: list[Path]) -> None:
-    """Write enough for new segments of the log, and for its compaction."""
+    """Write up to 40 MB (100 records of 400 kB), enough to start new log segments and to compact the log."""
     with site.cluster.client(timeout_s=5) as client:
         client.create_database("bulk")
         client.database("bulk").create_class("Filler")
@@ -156,7 +158,8 @@ def start_after_cut(site: Site, held: list[Path]) -> None:
         node.start()
 
 
-# What causes the fsync, the pattern of its path, and its number.
+# (action that causes the fsync, path pattern, n): the power is cut at the nth fsync that matches the pattern.
+# Only the first case runs unless EXHAUSTIVE=1.
 _CUTS = [
     (start_backup, "*/repository/snapshots/*", 1),
     (start_backup, "*/repository/snapshots", 1),

@@ -1,4 +1,4 @@
-"""What a command has reported as written survives a power cut. After an earlier cut, the command can be repeated."""
+"""Data that a command reported as written survives a power cut. A command interrupted by a cut can be rerun."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.e2e.people import make_database
 from tests.support.sampling import EXHAUSTIVE
 
+# The maximum number of cuts per command unless EXHAUSTIVE=1. They are evenly spaced and include the last fsync.
 _SAMPLED_CUTS = 6
 
 pytestmark = pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMANDS)

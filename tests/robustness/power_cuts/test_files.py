@@ -1,4 +1,4 @@
-"""Controls, which show that the method finds unsynced data, and the fsyncs that no scenario isolates."""
+"""Control tests showing that the harness detects unsynced data, and tests of fsyncs that no scenario isolates."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_audit import SyncAudit
 from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 
-# It ends without closing the store, because closing would flush it.
+# This script exits without closing the store, because closing would flush it.
 _WRITE_TO_STORE = """
 import os, pathlib, sys
 from quiesce_node.store.engine import RECORDS

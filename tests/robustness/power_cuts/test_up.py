@@ -16,7 +16,8 @@ from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.e2e.people import contents, make_database
 from tests.support.sampling import sample
 
-# The pattern of a path, and the number of its fsync. The first cut leaves the authority's key without its certificate.
+# (path pattern, n): the power is cut at the nth fsync that matches the pattern.
+# Only the first case runs unless EXHAUSTIVE=1. It leaves the CA key without its certificate.
 _CUTS = [
     ("*/certs/.ca.crt.*", 1),
     ("*/work", 1),
@@ -35,7 +36,7 @@ def test_up_can_be_rerun_after_power_cut(
 ) -> None:
     data = machine.add_disk(tmp_path / "work") / "shop"
     home = machine.add_disk(tmp_path / "home")
-    port = free_port_range(4)
+    port = free_port_range(4)  # The coordinator and three nodes.
 
     def start_up(log_name: str) -> Daemon:
         up = Daemon(["up", "--data", str(data), "--first-port", str(port), "-o", "json"], tmp_path / log_name)
@@ -49,7 +50,7 @@ def test_up_can_be_rerun_after_power_cut(
             machine.cut_power(commit_journal=True)
 
         addresses = list(start_up("second.log").wait_for_result()["members"].values())
-        # The client finds the authority and the token in the context.
+        # The client reads the CA certificate and the token from the context.
         with Client(addresses, timeout=60) as client:
             rids = make_database(client, 10)
         contexts = read_contexts()

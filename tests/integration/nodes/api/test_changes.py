@@ -52,6 +52,7 @@ from tests.support.nodes.records_node import FakeCallContext
 from tests.support.virtual_time import in_virtual_time
 
 CLUSTER_ID = "c1"
+# The record cluster of class Person. A new database already uses ids 0 to 5.
 PERSON = 6
 
 
@@ -340,6 +341,7 @@ def test_changes_are_trimmed_when_they_are_archived_and_an_hour_old(replica: Log
     positions, _ = append_changes(replica, [1_000, 2_000, 3_000, 500_000])
     replica.apply_ok(command(record_archived=positions[1].to_message()), tick(CHANGE_LOG_KEPT_S * 1000))
     assert count_due(replica, positions) == 0
+    # Trimming starts once the oldest change is 300 s overdue. At 400 s, three have expired, but only two are archived.
     replica.apply_ok(tick(CHANGE_LOG_KEPT_S * 1000 + 400_000))
     assert count_due(replica, positions) == 2
     replica.apply_ok(command(record_archived=positions[3].to_message()))
@@ -353,6 +355,8 @@ def test_limit_holds_and_spares_unarchived_changes_if_it_can(replica: LoggingRep
     if archived:
         replica.apply_ok(command(record_archived=positions[archived - 1].to_message()))
     assert count_due(replica, positions, 21 * size_bytes) == 0
+    # The limit fits 16 changes. A trim aims for 7/8 of the limit, which keeps 14 and deletes 6. If the unarchived
+    # changes fit the limit, it deletes only archived ones.
     assert count_due(replica, positions, int(16.5 * size_bytes)) == due
 
 
@@ -393,6 +397,7 @@ async def test_leader_trims_to_the_smallest_limit_and_when_the_disk_is_full(
     assert len(replica.read_changes()) == 20
     leader.disk_states[2] = DiskState(change_log_limit=12 * size_bytes)
     await leader.wait_for("trim_changes")
+    # A trim shrinks the log to 7/8 of the limit, which is 10.5 changes.
     assert len(replica.read_changes()) == 10
     # The disk stays full beyond the grace period.
     await leader.wait_for("trim_changes")

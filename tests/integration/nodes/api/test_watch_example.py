@@ -63,7 +63,7 @@ class StoreClient:
             yield self._loop.run_until_complete(anext(events))
 
     async def _stream_until_idle(self, _method: object, request: WatchRequest, _retries: object) -> AsyncIterator[Any]:
-        """Yield the answers that the node has now. Then the stream ends, and the client opens the next one."""
+        """Yield the responses that are available now, then end the stream so that the client opens a new one."""
         call = FakeCallContext()
         try:
             with contextlib.suppress(TimeoutError):
@@ -90,6 +90,7 @@ class StoreClient:
 def draw_schema_change(rng: random.Random, database: db.Database) -> db.SchemaChange:
     name = rng.choice(CLASSES)
     parents = rng.sample(CLASSES, rng.randrange(2))
+    # Record clusters 0 to 5 are built in.
     cluster = rng.choice([*(cluster.name for cluster in database.clusters if cluster.id > 5), "none"])
     owned = [cluster_id for entry in database.classes if entry.name == name for cluster_id in entry.cluster_ids]
     altered = {"name": name, "super_classes": parents, "cluster_ids": owned[rng.randrange(2) :]}

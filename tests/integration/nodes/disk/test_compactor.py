@@ -79,7 +79,7 @@ def test_drop_frees_space_without_further_writes(node: Node, drop: Any, restart:
     if restart:
         node.replica.reopen()
         node.start()
-    # It leaves spare iterators behind.
+    # Closing a view leaves spare iterators behind, which must not pin the dropped data.
     node.store.open_view().close()
     assert not node.has_junk()
     assert node.compactor.dropped_bytes == 0
@@ -132,6 +132,7 @@ def test_state_transfer_is_named_if_its_old_tables_alone_fill_the_disk(node: Nod
     node.store.create_checkpoint(node.data.raft / "outgoing" / "c1")
     node.replica.apply_ok(DROP_DATABASE)
     assert node.has_junk()
+    # The checkpoint pins 3 MiB, so releasing it covers a shortfall of 2 MiB, but not of 4 MiB.
     for lacking_mib, expected in ((2, ["c1"]), (4, [])):
         node.watermark.free = int(node.watermark.resume_threshold) - lacking_mib * MEBIBYTE
         assert node.compactor.list_blocking_state_transfers() == expected
@@ -168,6 +169,7 @@ def test_ballast_is_released_to_compact_dropped_data(node: Node) -> None:
     assert not node.has_junk()
     node.set_free_bytes(RESERVE)
     assert not node.data.ballast.exists()
+    # 4096 is the size of the ballast.
     assert node.watermark.write_threshold == RESERVE + 4096
     node.set_free_bytes(2 * RESERVE)
     assert node.data.ballast.exists()
@@ -196,6 +198,7 @@ def test_estimate_is_the_largest_step() -> None:
     level_0 = [Table(0, 1, b"a", b"z"), Table(0, 2, b"m", b"n")]
     base = [Table(5, 4, b"a", b"f"), Table(5, 8, b"g", b"z")]
     last = [Table(6, 100, b"a", b"c"), Table(6, 200, b"d", b"g"), Table(6, 400, b"h", b"k"), Table(6, 800, b"l", b"z")]
+    # Each sum identifies the merged tables by their sizes: 1 + 2 + 4 + 8, 8 + 200 + 400 + 800, 8 + 200 and 4 + 200.
     assert estimate_compaction_bytes(level_0 + base, 5) == 15
     assert estimate_compaction_bytes(level_0 + base + last, 5) == 1408
     assert estimate_compaction_bytes(level_0 + base + last, 5, [KeyRange(RECORDS, b"h", b"zz")]) == 208

@@ -71,7 +71,7 @@ def test_healthy_node_passes_and_is_unchanged(made: KilledNode, node: Path, deep
     assert seen.checkpoints == [made.epoch]
     assert seen.membership is not None
     assert [node.node_id for node in seen.membership.nodes] == [1, 2, 3]
-    # Sixty people with two entries each, as many notes but one, nine topics.
+    # Records: 60 people and 59 notes. Index entries: two per person, plus nine topics.
     expected = (119, 129, 60) if deep else (0, 0, 0)
     assert (seen.content.records, seen.content.entries, seen.content.outcomes) == expected
 
@@ -111,6 +111,7 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
 def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
     alter_store(node, lambda engine, batch: engine.delete_range(batch, PAGES, b"", b"\xff" * 18))
     seen = run_check(node)
+    # One finding for each of the 119 records. The list is capped at 100.
     assert seen.findings.count == 119
     assert len(seen.findings.listed) == 100
 
@@ -213,6 +214,7 @@ def test_dangling_links_are_counted_and_link_like_strings_are_not(tmp_path: Path
         store.close()
     extent = measure_extent(tmp_path / "checkpoint", lambda _done: None)
     [people] = extent.databases
+    # Five documents and a blob. Only #7:1 resolves, and "#7:98" is a plain string because it has no link type.
     assert (people.name, people.records, people.links, people.dangling_links) == ("people", 6, 1, 3)
     with CheckpointReader(tmp_path / "checkpoint") as reader:
         assert extent.content_id == compute_store_content_id(reader)
@@ -274,7 +276,7 @@ def files(directory: Path) -> list[Path]:
 
 
 def copy_node(killed: KilledNode, target: Path) -> Path:
-    """Copy the directory; tables that stay whole are linked, as are those that a checkpoint shares with the store."""
+    """Copy the node's directory. Table files are hard-linked instead of copied."""
 
     def copy(source: str, path: str) -> str:
         if source.endswith(".sst"):
@@ -318,6 +320,7 @@ def test_bit_flips_in_node_metadata_files(killed: KilledNode, tmp_path: Path) ->
     for name in small:
         path = node / name
         sound = path.read_bytes()
+        # The steps are odd, so that they hit every bit position within a byte.
         step = 1 if len(sound) < 100 else 5 if len(sound) < 1000 else 61
         for bit in range(0, 8 * len(sound), step):
             flip_bit(path, bit)

@@ -92,6 +92,7 @@ def test_restore_creates_node_of_new_cluster_with_old_records(repository: Reposi
     )
     assert contents(tmp_path / "n1") == expected(build_sample_store())
     assert report.manifest == manifest
+    # A restore advances the log index by INDEX_STEP.
     assert (report.index, report.term) == (manifest.log_position.index + 1_000_000_000, manifest.log_position.term + 1)
     with_view = Store(tmp_path / "n1" / "store")
     with with_view.open_view() as view:
@@ -447,7 +448,7 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
 
 
 def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp_path: Path) -> None:
-    """Verify finds the others: the ends of a pack, and bits of a frame that do not change its content."""
+    """Verification catches the flips that a restore ignores: in a pack's ends, or in bits that do not alter content."""
     manifest = take_snapshot_with_delta(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
     unneeded_bytes = 0
 

@@ -101,6 +101,7 @@ def test_database_ids_continue_although_system_is_new(people: Replica, repositor
     repository.publish_manifest(replace(manifest, snapshot_id="s2", policies=[]))
     replica = restore_replica(tmp_path / "restored", repository, "s2")
     assert replica.apply_refused(new_database("system"))[0] == "DATABASE_EXISTS"
+    # `people`, `system` and `gone` used ids 1 to 3.
     assert replica.apply_ok(new_database("next"))[0].database.id == 4
 
 
@@ -112,7 +113,7 @@ def test_dictionary_keys_keep_their_owners(people: Replica, repository: Reposito
 
 @pytest.mark.parametrize("damaged_value", [b'"y"', b"[{}"])
 def test_damaged_record_reaches_no_owner_page(people: Replica, repository: Repository, damaged_value: bytes) -> None:
-    """The page of the record has no write, but the owner pages are computed from the records on the disk."""
+    """The record's page is unchanged since the last backup, but owner pages are computed from the records on disk."""
     take_over_dictionary_keys(people)
     back_up(people, repository, "s1")
     engine = people.state.store.engine

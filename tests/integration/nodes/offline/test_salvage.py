@@ -70,6 +70,7 @@ def list_names(state: ReplicatedState) -> list[str]:
 def test_survivor_reports_its_log_positions(old: Path) -> None:
     before = read_tree(old)
     found = read_survivor(old)
+    # A new log starts after index 5, so the six entries have indexes 6 to 11.
     assert (found.last.term, found.last.index) == (3, 11)
     assert (found.committed, found.applied, found.uncertain_commands) == (10, 9, 2)
     assert dict(found.peer_addresses) == {2: "127.0.0.1:2", 3: "127.0.0.1:3"}
@@ -80,6 +81,7 @@ def test_all_of_the_log_is_kept_and_counters_are_past_the_old_ones(old: Path, tm
     before = read_tree(old)
     state = salvage_and_open(old, tmp_path / "new")
     assert list_names(state) == ["a", "b", "c", "d"]
+    # The survivor's last index (11) plus INDEX_STEP, and the next term.
     assert state.applied == (1_000_000_011, 4)
     assert state.membership == peer_pb2.Membership(nodes=[peer_pb2.Membership.Node(node_id=7, address=ADDRESS)])
     state.close()
@@ -102,6 +104,7 @@ def test_no_node_is_drained_in_new_cluster(old: Path, tmp_path: Path) -> None:
 
 def test_a_write_that_is_sent_again_is_applied_once(tmp_path: Path) -> None:
     opened = command(open_session=records_pb2.OpenSessionRequest(client="c"))
+    # The session is opened at log index 8. Its id is that index, followed by 16 bits for the command number.
     in_session = write(create("Person", name="once"), session_id=8 << 16, sequence=1)
     old = make_survivor_node(tmp_path / "old", *SETUP, [opened], [in_session], committed=2, applied=2)
     state = salvage_and_open(old, tmp_path / "new")
@@ -128,6 +131,7 @@ def test_pending_membership_change_does_not_affect_new_cluster(tmp_path: Path) -
 
 def test_a_survivor_that_never_applied_anything(tmp_path: Path) -> None:
     old = make_survivor_node(tmp_path / "old", *SETUP, [create_people("a")])
+    # 5 is INITIAL_INDEX, so no entry is known to be committed.
     assert read_survivor(old).committed == 5
     assert list_names(salvage_and_open(old, tmp_path / "new")) == ["a"]
 
@@ -172,7 +176,7 @@ def test_crash_leaves_no_node_and_salvage_can_be_repeated(
     before = read_tree(old)
     with monkeypatch.context() as patched:
         patched.setattr(module, step, dies)
-        # A killed process cannot do this either.
+        # A killed process cannot clean up.
         patched.setattr(DataDirectory, "finish_initialization", lambda _: None)
         begun = DataDirectory.begin_initialization
         patched.setattr(DataDirectory, "begin_initialization", _first_only(begun))

@@ -98,7 +98,7 @@ async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):
             await async_until(lambda: leader.consensus.peers.get_supported_levels() == dict.fromkeys(nodes, 7))
 
         await until_known([1, 2, 3])
-        # It may come back with another version.
+        # A stopped node's level is forgotten, because it may restart with a different version.
         await group.stop(next(node for node in group.members if node != leader.id))
         await until_known(group.nodes)
 
@@ -191,6 +191,7 @@ async def test_the_largest_commands_reach_a_follower_that_has_to_catch_up(tmp_pa
         behind = next(node for node in group.members if node != leader.id)
         await group.stop(behind)
         await asyncio.gather(*(group.write(f"k{number}", padding=3 << 20) for number in range(4)))
+        # The limit for a command is 22 MiB.
         await group.write("big", padding=17 << 20)
         with pytest.raises(BatchTooLarge):
             await group.write("bigger", padding=23 << 20)
@@ -266,6 +267,7 @@ async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path
             consensus.check_can_propose()
 
         flooder, other = (Principal(CallerClass.USER, name) for name in ("flooder", "other"))
+        # 1/8 of each pool is reserved, and one user may take 7/8 of the rest: 49 proposals or 49,000 bytes.
         for padding, accepted in ((0, 49), (9_000, 5)):
             # All tasks run before the first outcome can arrive.
             *flood, refused_early, other_check, other_answer, daemon_answer = await asyncio.gather(
@@ -346,7 +348,7 @@ async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> No
                 await node.consensus.propose(command("b"), timeout_s=0.002)
             refused += caught.value.kind is reasons.node_overloaded
         disk.free.set()
-        # The bound, and what the Raft thread had taken before the disk hung.
+        # The node accepts up to 50 waiting proposals, plus any that the Raft thread took before the disk hung.
         assert 100 <= refused < 200
         await async_until(lambda: node.state.values.get("b", 0) >= 200 - refused)
         # Proposals are accepted again.

@@ -26,7 +26,9 @@ from tests.support.nodes.raft_messages import (
 )
 from tests.support.sampling import examples
 
+# MsgHeartbeat in eraftpb.MessageType.
 HEARTBEAT = 8
+# The most that a single message may raise the term by.
 MAX_TERMS = 1 << 30
 ROUNDS = examples(200)
 MESSAGES = 120
@@ -102,7 +104,7 @@ async def test_impossible_commit_index_does_not_crash_node(tmp_path: Path) -> No
                 await send(
                     node, sender, encode_message(HEARTBEAT, sender, node.id, term=term, commit=1 << 40), wait_s=0.1
                 )
-        # No leader has confirmed it: the group also checks at its end that no node has ended.
+        # No leader confirmed that commit index, so the nodes keep running. The group also checks this on exit.
         await group.write("b")
         await group.wait_until_settled()
 

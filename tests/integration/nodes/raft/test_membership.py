@@ -103,7 +103,7 @@ async def test_a_node_that_joins_gets_a_checkpoint_and_can_be_started_before_it_
         await async_until(lambda: node.state.applied[0] > 30)
         await wait_for_configuration(group, [1], [2])
         assert node.state.values == group.nodes[1].state.values
-        # It reads, by way of the leader, and is no candidate for leadership.
+        # A learner serves reads through the leader's read barrier, but cannot become the leader.
         await node.consensus.await_read_barrier(timeout_s=10)
         assert group.nodes[1].consensus.get_status().peers[2].learner
         with raises_error(reasons.unknown_node):
@@ -125,17 +125,19 @@ async def test_learner_does_not_count_toward_quorum(tmp_path):
         await group.write("without the learner")
         await group.start(3)
         await wait_for_configuration(group, [1, 2], [3])
+        # The voters are 1 and 2, so this stops the follower.
         await group.stop(3 - leader.id)
         with pytest.raises(OutcomeUnknown):
             await leader.consensus.propose(command("with the learner only"), timeout_s=30)
         assert leader.state.values == {"without the learner": 1}
+        # Role 1 is follower.
         assert group.nodes[3].consensus.get_status().role == 1
         await group.start(3 - leader.id)
         await wait_for_configuration(group, [1, 2], [3])
         # Once promoted, it counts toward the quorum.
         await group.change(promote=3)
         await wait_for_configuration(group, [1, 2, 3])
-        # Also after a restart that has nothing to apply again.
+        # The promotion survives a restart that replays no entries.
         for node in (1, 2, 3):
             group.nodes[node].state.sync_applied_entries()
             await group.stop(node)
@@ -147,7 +149,7 @@ async def test_learner_does_not_count_toward_quorum(tmp_path):
 
 
 async def test_node_removed_while_down_learns_it_without_disruption(tmp_path, monkeypatch):
-    # It does not get the entry that removes it.
+    # Without a grace period, the removed node never receives the entry that removes it.
     monkeypatch.setattr(peers, "REMOVED_LINK_GRACE_S", 0.0)
     async with RaftGroup(tmp_path) as group:
         await group.adopt()
@@ -202,7 +204,7 @@ async def test_remaining_node_of_pair_works_alone(tmp_path):
         await wait_for_configuration(group, [1, 2])
         leader = await group.leader()
         other = group.nodes[3 - leader.id]
-        # The leader dies when it has committed the removal and said so, before it has applied it.
+        # The leader crashes after it commits the removal and notifies the follower, but before it applies it.
         leader.state.gate = crash
         change = Command(change_membership=MembershipChange(remove=other.id))
         asked = asyncio.create_task(leader.consensus.propose(change, timeout_s=30))

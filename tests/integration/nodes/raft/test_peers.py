@@ -178,5 +178,5 @@ async def test_any_leader_knows_quorum_time(tmp_path: Path) -> None:
             if leader.id != leader_id:
                 await leader.consensus.transfer_leadership(leader_id, timeout_s=10)
                 leader = await group.leader()
-            # The others' clocks stand still here, and this process's monotonic one does not.
+            # The fake wall clocks are frozen, but the estimates of the peers' clocks advance in real time.
             assert 0 <= leader.consensus.peers.get_quorum_time_ms() - NOW_MS < 60_000

@@ -22,11 +22,12 @@ from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
 KIB = 1024
+# The id of the node that starts late.
 LATE = 3
 TABLE = 100 * KIB
 TABLES = 15
 OPTIONS = {
-    # On a busy machine too, one leader for the whole test.
+    # A long election timeout keeps the same leader throughout a test, even on a busy machine.
     "election_ticks": 100,
     "segment_bytes": 4 * KIB,
     "compact_bytes": 16 * KIB,
@@ -40,7 +41,7 @@ OPTIONS = {
 
 
 class TableStateMachine(DictStateMachine):
-    """A dictionary with tables that never change, as a store has; their checkpoints are links."""
+    """A dictionary plus immutable table files, like a real store. Checkpoints hard-link the tables."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -160,7 +161,7 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
 
 
 class StallingThrottle:
-    """A rate at which two transfers in a row are overtaken by the log, each after five tables more."""
+    """Stalls each of the first two transfers after five tables' worth of bytes, so that the log overtakes it."""
 
     def __init__(self, logged: LogCapture) -> None:
         self.logged = logged
@@ -199,7 +200,7 @@ async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(
 
 
 class RewritingStateMachine(TableStateMachine):
-    """The worst store: no table of a checkpoint is in the next one."""
+    """The worst case for a transfer: consecutive checkpoints share no tables."""
 
     def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         made = DictStateMachine.create_checkpoint(self, directory)
@@ -336,7 +337,7 @@ async def test_log_is_retained_for_slow_follower_up_to_limit(tmp_path):
 
 
 async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
-    # On a busy machine a follower may need a checkpoint, and the log is kept as long as that.
+    # On a busy machine, a follower may need a checkpoint. It pins the log, so let it expire quickly.
     options = {**OPTIONS, "memory_bytes": 96 * KIB, "apply_bytes": 8 * KIB, "checkpoint_keep_s": 3.0}
     async with RaftGroup(tmp_path, state=TableStateMachine, **options) as group:
         await group.wait_until_settled()

@@ -192,6 +192,7 @@ async def test_a_call_lasts_as_long_as_the_other_node_is_alive(
     try:
         async with open_peer_call(2, again.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             await call.send(StateChunk(last=True), timeout_s=10)
+            # Wait longer than PEER_SILENCE_S.
             with pytest.raises(DeadlineExceeded):
                 await call.receive_response(StateInstalled, timeout_s=4.0)
             answers.released.set()
@@ -224,6 +225,7 @@ async def test_connection_of_vanished_caller_times_out(monkeypatch: pytest.Monke
     [
         b"GET / HTTP/1.1\r\n\r\n",
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        # An unknown protocol version.
         MAGIC[:-1] + b"\x63" + GREETING[len(MAGIC) :],
         # A first message that is too large, one that is no message, and one that is cut off.
         MAGIC + b"\xff\xff\xff\xff\x01",
@@ -249,6 +251,7 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
     server: PeerServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader, writer = await connect(server)
+    # This frame header announces a payload of almost 4 GiB.
     writer.write(GREETING + b"\xff\xff\xff\xff\x01")
     kind, payload = await FrameReader(reader).read_frame()
     assert kind == FrameKind.FAILURE
@@ -284,6 +287,7 @@ def test_unauthenticated_connections_are_limited(
         async with open_peer_call(2, server.address, PeerHello.METHOD_MEET, CALLER) as earlier:
             await async_until(lambda: server.connections.used_by_class[CallerClass.DAEMON])
             strangers = [await connect(server) for _ in range(30)]
+            # Unauthenticated callers get half of the 8 connections, and one address 7/8 of those, so 3 stay open.
             await async_until(lambda: sum(reader.at_eof() or bool(reader.exception()) for reader, _ in strangers) == 27)
             await call_peer(2, server.address, PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=30)
             await earlier.send(MeetRequest(), timeout_s=30)
@@ -310,7 +314,7 @@ def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error(monk
                 await call.send(RaftBatch(), timeout_s=1)
         await server.stop()
 
-    # The daemon's event loop refuses writes to a closed connection, and that of other tests does not.
+    # uvloop, which the daemon uses, raises on a write to a closed connection. The default asyncio loop does not.
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(send_late())
 

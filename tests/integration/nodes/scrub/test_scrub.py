@@ -272,7 +272,7 @@ async def test_step_is_aborted_on_low_disk_space(scrubbed: ScrubbedNode, monkeyp
         scrubbed.watermark.free = 1 << 20
         await async_until(lambda: "free disk space for a checkpoint" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
-        # The next step would take hours, too. Near the deadline, the running worker hurries.
+        # At 10 bytes per second, the next step would also take hours. The worker speeds up near the deadline.
         scrubbed.watermark.measure_free_space()
         await async_until(lambda: "was aborted" in scrubber.get_status().obstacle)
         scrubbed.now_ms += PERIOD_MS - 2 * DAY_MS

@@ -63,10 +63,10 @@ def try_read(read: Any) -> None:
 @given(st.lists(COMMANDS, min_size=4, max_size=8), st.lists(LOOKUP_KEYS, max_size=2), st.data())
 def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[bytes], data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        # So that what fills an index is written in parts.
+        # Force index entries to be written in several batches.
         patch.setattr(index_entries, "BATCH_RECORDS", 1)
         patch.setattr(replicated_state, "FLUSH_INDEX_BYTES", 1)
-        # The second line of defence would hide what the first lets through.
+        # The catch-all for unexpected exceptions would hide gaps in validation, so make it fail the test.
         patch.setattr("quiesce.reasons.unexpected_fault", lambda detail: pytest.fail(f"a command raised {detail}"))
         single = ReplicatedState(Path(directory, "single"), 1)
         everything = [*prelude(), *sent]
@@ -132,6 +132,7 @@ def test_property_with_name_invalid_for_struct(replica: Replica) -> None:
 
 
 def test_pattern_is_bounded(replica: Replica) -> None:
+    # The limits are 100 nested groups and 4,096 characters.
     for pattern in ("(|" * 101 + ")" * 101, "a" * 5000):
         declared = db.PropertyDefinition(name="k", type="STRING", regexp=pattern)
         change = db.SchemaChange(create_property=db.CreateProperty(class_name="A", property=declared))
@@ -175,6 +176,7 @@ def test_small_records_with_many_long_keys(replica: Replica, monkeypatch: pytest
     monkeypatch.setattr(replicated_state, "FLUSH_INDEX_BYTES", 1 << 20)
     replica.apply_ok(write(one), write(create("A")), write(one))
     before = dump_store(replica.state.store, progress=True)
+    # 3,000 keys for each of the two large records, and a null key for the empty one.
     assert len(before["indexes"]) == 6_001
     replica.reopen()
     assert dump_store(replica.state.store, progress=True) == before
@@ -194,7 +196,7 @@ def test_scan_after_last_position_ends(replica: Replica) -> None:
     replica.apply_ok(write(create_in(3, b"{}"), database="filling"))
 
 
-# --- the second line of defence
+# --- the catch-all for unexpected exceptions
 
 
 FAULTS = (ValueError, KeyError, TypeError, OverflowError, RecursionError, AttributeError)

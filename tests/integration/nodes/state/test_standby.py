@@ -142,6 +142,7 @@ def test_change_of_a_newer_version_is_not_applied(primary: ArchivedReplica, stan
     primary.apply_ok(write(create("A", k="b")))
     request = build_request(standby)
     message = WatchResponse.FromString(request.data)
+    # The unknown field 2047, with the value 1.
     message.changes[0].MergeFromString(b"\xf8\x7f\x01")
     request.data = message.SerializeToString()
     with raises_error(reasons.standby_outdated):

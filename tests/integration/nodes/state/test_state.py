@@ -59,6 +59,7 @@ def generate_entries(seed: int) -> list[CommittedEntry]:
         entry(6),
         entry(7, alter(new_class("Person"), new_index("Person", "name")), new_database("other")),
     ]
+    # The id of the session opened above, by command 1 of entry 5.
     session = (5 << 16) + 1
     choices = (
         lambda n: write(create("Person", name=str(rng.randrange(30))), session_id=session, sequence=n),
@@ -145,7 +146,7 @@ def test_killed_process_keeps_what_was_applied(tmp_path: Path) -> None:
 
 
 def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An entry whose middle rewrites the schema goes to disk in parts; each command must count once all the same."""
+    """An entry with a schema change in the middle is written in several batches. Each command must apply only once."""
     commands = (
         write(create("Person", name="a")),
         alter(new_index("Person", "name")),
@@ -257,7 +258,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
         assert list(reader.iter_page_stamps(database.id)) == [(3, 0, 4)]
         assert database.clusters[3].records == 3
     assert len(replica.read_bodies(3)) == 4
-    # A later mark of the same lease takes its place; the end of the lease removes it.
+    # A later checkpoint under the same lease replaces this one. Releasing the lease removes it.
     replica.apply_ok(checkpoint_command(epoch))
     with CheckpointReader(tmp_path / "checkpoints" / str(epoch)) as reader:
         assert reader.applied == (6, 1)
@@ -315,10 +316,11 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
         replica.apply_ok(adopt(1, 2), change(add=(3, "n:3")))
         replica.apply_ok(new_database())
         replica.apply_ok(acquire_lease(2))
+        # The lease's epoch is 3, the index of the entry that granted it.
         (outcome,) = replica.apply_ok(checkpoint_command(3, verify=True))
         assert outcome.log_position.index == 4
         replica.apply_ok(new_database("after"))
-    # The third has no vote.
+    # Node 3 is a learner.
     assert [replica.state.checkpoints.list_epochs() for replica in replicas] == [[3], [3], []]
     for replica in replicas[:2]:
         with CheckpointReader(replica.state.checkpoints.get_path(3)) as reader:
@@ -388,7 +390,7 @@ def test_crash_during_install_leaves_old_or_new_state(tmp_path: Path, monkeypatc
         def die(*args: object, real: object = real, number: int = number) -> None:
             nonlocal calls
             calls += 1
-            # On the first call before the step, on the second after it.
+            # Each step is tested twice: even runs crash before it, and odd runs after it.
             if number % 2:
                 real(*args)  # type: ignore[operator]
             raise _Crash

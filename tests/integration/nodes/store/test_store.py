@@ -148,6 +148,7 @@ def test_scan_resumes_after_position(people: Replica, monkeypatch: pytest.Monkey
 def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
     people.apply_ok(write(*[create_in(3, body(x="x" * 30_000)) for _ in range(7)]))
     with people.state.store.open_view() as view:
+        # A step ends once it reaches STEP_BYTES (64 KiB), which takes three records.
         assert [len(batch) for batch in scan_cluster(view, "people", 3)] == [3, 3, 1]
 
 
@@ -320,7 +321,7 @@ def test_rocksdb_deletes_files_while_a_checkpoint_links_them(
             nonlocal calls
             calls += 1
             if calls == 1:
-                # The WAL goes, and a table that was not listed takes its place.
+                # The flush replaces the WAL with a table that is missing from the checkpoint's file list.
                 store.engine.flush()
             return real(source, target)
 
@@ -352,6 +353,7 @@ def test_a_page_with_large_records_has_several_segments(tmp_path: Path) -> None:
     loader.load_records(3, 1, encode_segments((position, 1, 2, bytes(1 << 20)) for position in range(5)))
     loader.finish(1, 1)
     with CheckpointReader(loader.directory) as reader:
+        # A segment holds at most 4 MiB including overhead, so a fourth record of 1 MiB does not fit.
         assert [records for _, records in reader.iter_page_segments(3, 1, 0)] == [3, 2]
 
 
@@ -390,12 +392,13 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
                     records = read_page_records(reader, database.id, cluster.id, page)
                     loader.load_records(database.id, cluster.id, encode_segments(records))
         entries = loader.finish(index, term, told.append)
+    # Two indexes, each covering the remaining people and one employee.
     assert entries == told[-1] == 2 * (2500 - 1024 + 1)
     loaded = Replica(tmp_path / "new")
     assert loaded.state.applied == (index, term)
     old = dump_store(people.state.store)
     new = dump_store(loaded.state.store)
-    # Pages: those with no record are not loaded; all are as new as the restore.
+    # The empty page 1 is not loaded. All other pages are stamped with the restore's log index.
     assert [key for key, _ in new[PAGES]] == [key for key, _ in old[PAGES] if key[-1] != 1]
     assert {value for _, value in new.pop(PAGES)} == {keys.STAMP.pack(index)}
     old.pop(PAGES)
@@ -508,6 +511,7 @@ def test_packed_records_match_protobuf_encoding(rows: list[tuple[int, int, int, 
 
 @pytest.mark.parametrize(("key", "value"), [(b"k" * 14, b"1234"), (b"k" * 13, b"12345"), (b"k" * 15, b"12345")])
 def test_malformed_row_is_damage(key: bytes, value: bytes) -> None:
+    """A valid row has a 14-byte key, and a value that starts with a 5-byte header."""
     with pytest.raises(DamagedStore, match="not a record"):
         list(pack_record_range(SimulatedIterator(Table({key: value}, 0)), b"", b"\xff", Path("store"), None))
 

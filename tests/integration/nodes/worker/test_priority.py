@@ -17,7 +17,7 @@ from quiesce_node.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, Y
 from tests.support.nodes import busy_machine
 
 _NOBODY = 65534
-# The user may read everything, because the interpreter may be in a folder of root.
+# Let the user read any file, because the interpreter may be in a directory that only root can access.
 _READ = "-all,+dac_read_search"
 _AS_ORDINARY_USER = (
     *("setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"),
@@ -53,6 +53,7 @@ def test_starved_idle_worker_is_replaced() -> None:
 def test_only_worker_waiting_for_cpu_is_starved(
     monkeypatch: pytest.MonkeyPatch, ran_s: float, waited_s: float, too_small: bool
 ) -> None:
+    """A starved worker waits for a CPU for over half of the 10 s window, and gets under 3% of the time it wants."""
     now = 100.0
     times = (5 * 10**9, 7 * 10**9)
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
@@ -74,7 +75,7 @@ def test_only_worker_waiting_for_cpu_is_starved(
         (os.SCHED_IDLE, True, 0.02, 0.03, True),
         (os.SCHED_IDLE, True, 0.02, 60.0, True),
         (os.SCHED_IDLE, False, 0.02, 0.03, False),  # it waited for other workers
-        (os.SCHED_OTHER, True, 0.02, 0.5, False),  # it replaces a worker that got too little
+        (os.SCHED_OTHER, True, 0.02, 0.5, False),  # it replaces a starved worker
     ],
 )
 def test_worker_pauses_while_clients_need_the_cpu(
@@ -163,7 +164,7 @@ def test_times_of_a_worker_include_its_children() -> None:
 
 
 def test_a_thread_that_ends_does_not_prevent_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Threads of requests end during a backup. The sum of all times then fell, and the pause was negative."""
+    """Regression test: when a request thread exited, the total thread time dropped and the pause became negative."""
     now = 100.0
     pauses = list[float]()
     times_ns = {1: (5 * 10**9, 7 * 10**9), 2: (10**9, 0)}

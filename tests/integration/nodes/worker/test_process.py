@@ -46,6 +46,7 @@ _DEADLINE_S = 60.0
 # At the slow rate, the first page of records alone takes minutes.
 FAST = WorkerOrder(0, has_clients=False)
 SLOW = WorkerOrder(1_000, has_clients=False)
+# The checkpoint is at index 1000, not 999.
 WRONG_POSITION = ManifestPosition(3, 999, 5, 7)
 
 
@@ -84,6 +85,7 @@ async def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkp
     first, *_, last = await collect_reports(build_worker_task(checkpoint, repository))
     assert first.phase != SnapshotProgress.PHASE_DONE
     assert last.phase == SnapshotProgress.PHASE_DONE
+    # Three pages of up to 1,024 records, and the database page.
     assert (last.pages_done, last.pages_total, last.records) == (4, 4, _RECORDS)
     manifest = decode_manifest(last.manifest_draft)
     assert (manifest.log_position.epoch, manifest.log_position.index, manifest.node_id) == (7, 1000, 2)

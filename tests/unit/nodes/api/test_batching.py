@@ -152,6 +152,7 @@ async def test_the_number_of_parts_is_limited() -> None:
     for count in (0, BATCHED_REQUESTS + 1):
         with pytest.raises(InvalidRequest, match=f"{count} parts"):
             await anext(service.combine(*[GET] * count))
+    # A single caller may take 7/8 of a pool.
     full = OPEN_BATCHED_REQUESTS * 7 // 8 // BATCHED_REQUESTS
     calls = [
         asyncio.ensure_future(count_response_parts(service.combine(*[GET] * BATCHED_REQUESTS))) for _ in range(full)

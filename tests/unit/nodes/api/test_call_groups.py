@@ -64,6 +64,7 @@ async def test_large_request_does_not_wait() -> None:
 @pytest.mark.parametrize(("gap_s", "sizes"), [(0.0005, [20]), (0.005, [1] * 20)])
 @in_virtual_time
 async def test_group_ends_at_a_pause(gap_s: float, sizes: list[int]) -> None:
+    """A group closes after about 3 ms without a new call."""
     assert await measure_group_sizes(20, gap_s) == sizes
 
 

@@ -121,7 +121,7 @@ async def test_old_password_is_rejected_if_changed_during_verification(
     replica.apply_ok(change("ada", 0))
 
     def change_password(*_: object) -> None:
-        # The administrator is faster.
+        # An administrator changes the password while the old one is being verified.
         replica.apply_ok(command(change_account={"account": account, "expected_version": account.version}))
 
     monkeypatch.setattr(users, "Argon2id", Mock(wraps=users.Argon2id, verify_phc_encoded=change_password))
@@ -187,6 +187,7 @@ async def test_session_that_is_not_opened_yet_is_refused_after_the_node_has_caug
     replica = Replica(tmp_path)
     context = cast("Any", FakeCallContext())
     opening = command(open_session=OpenSessionRequest(client="ada\nshop"))
+    # The id of a session opened by the next log entry. The log index is stored above the low 16 bits.
     next_id = replica.apply_ok(opening)[0].open_session.session_id + (1 << 16)
     consensus = mock.Mock(await_read_barrier=mock.AsyncMock(side_effect=lambda **_: replica.apply_ok(opening)))
     reads = ViewProvider(consensus, replica.state)

@@ -230,6 +230,7 @@ def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
 
 @pytest.mark.parametrize("free", [900, 100])
 async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> None:
+    """Both values are below the reserve. 100 is also below the floor, which is 1/8 of the reserve."""
     node = FakeNode()
     proposals = Proposer(node, FakeLogClock(), ClusterLevel)  # type: ignore[arg-type]
     proposals.admit_command = make_monitor(free, node)[2].admit_command
@@ -237,7 +238,7 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
         await proposals.propose_writes([b"data"], timeout_s=1)
     with raises_error(reasons.disk_full):
         await proposals.propose(timeout_s=1, create_database={"name": "shop"})
-    # A log-in begins with this.
+    # A login starts with this check, so it must still pass.
     proposals.check_accepts_writes()
     for command in ("drop_database", "release_lease", "advance_clock", "change_membership"):
         await proposals.propose(timeout_s=1, **{command: {}})

@@ -70,6 +70,10 @@ class MonitoredNode(ScriptedConsensus):
 async def test_slow_leader_gives_way_only_to_a_much_faster_node(
     latencies_ms: tuple[int, ...], leader: int, is_slow: bool, serves: bool
 ) -> None:
+    """`latencies_ms` lists the fsync times of nodes 1 to 3.
+
+    A node that is much slower than its leader stops serving at 100 ms. From 500 ms, a disk is always reported as slow.
+    """
     node = MonitoredNode(*latencies_ms)
     await node.run_for(40)
     assert (node.leader_id, node.monitor.get_status().slow, not node.obstacle) == (leader, is_slow, serves)

@@ -24,7 +24,7 @@ LEADER = 1
 
 
 class FakeLeader(ScriptedConsensus):
-    """Node 1 as the leader. The test says which nodes are `dead`. `slow` nodes answer only at the end of the wait."""
+    """Node 1 as the leader. `dead` nodes never respond, and `heard` returns the nodes that are temporarily silent."""
 
     def __init__(self, voters: int, *, dead: Iterable[int] = (), learners: Iterable[int] = ()) -> None:
         super().__init__(voters)
@@ -116,7 +116,7 @@ async def test_voter_removal_depends_on_remaining_majority(
 
 @in_virtual_time
 async def test_a_new_member_has_its_address_at_once() -> None:
-    """Consensus does not know the address yet. A node that joined without it would end."""
+    """The Raft layer does not have the address yet. A joining node would exit if the member list omitted it."""
     found = FakeLeader(1, learners=[2]).members.build_member_list().members
     assert [(member.address, member.learner) for member in found] == [("h:1", False), ("h:2", True)]
 
@@ -174,7 +174,7 @@ async def test_leadership_is_lost_during_the_check() -> None:
 
 @in_virtual_time
 async def test_removal_check_sees_concurrent_removal() -> None:
-    """Of four nodes, one can go. While the second removal waits, the first one ends."""
+    """Only one of four nodes may be removed. The first removal completes while the second is waiting."""
     leader = FakeLeader(4)
     late = {3}
     leader.heard = lambda: late

@@ -54,6 +54,10 @@ class FakeSender:
 
 class ReceiverHarness:
     def __init__(self, root: Path, **options: object) -> None:
+        """Create a checkpoint of five 2,500-byte files.
+
+        Each file takes three chunks of up to 1,000 bytes, so 4 chunks carry 3,500 bytes and 7 chunks carry 6,000.
+        """
         self.root = root
         self.leader = 2
         self.installed: list[Path] = []
@@ -253,6 +257,7 @@ ONE = "1" * 32
 TWO = "2" * 32
 THREE = "3" * 32
 CHUNK = 1000
+# File sizes in bytes. The first 7 chunks carry 6,500 bytes: all of the first table, and 2,000 bytes of the second.
 FILES = {"000007.sst": 4500, "000009.sst": 3000, "CURRENT": 16, "deep/empty": 0, "deep/full": 2001}
 
 
@@ -315,7 +320,7 @@ def content(directory: Path) -> dict[str, bytes]:
 def send(
     incoming: CheckpointStagingArea, source: Path, *, maximum: int | None = None, checkpoint_id: str = ONE
 ) -> tuple[int, bool]:
-    """Send up to `most` chunks of what is not there, as after a restart of both; return (bytes sent, complete)."""
+    """Send up to `maximum` missing chunks, as if both nodes had restarted. Return (bytes sent, complete)."""
     there = incoming.prepare_for_offer(offer(source, checkpoint_id))
     writer = incoming.open_writer(checkpoint_id, sum_file_sizes(source))
     sent = 0

@@ -58,6 +58,7 @@ def exchange(
 
 
 def create_elected_cluster() -> dict[int, RaftCore]:
+    """Return three cores led by node 1. Its empty first entry has index 6, so the first proposal gets index 7."""
     cores = {node: core(node) for node in (1, 2, 3)}
     cores[1].campaign()
     exchange(cores)
@@ -214,7 +215,7 @@ def settle(cores: dict[int, RaftCore]) -> None:
 
 def test_membership_change_waits_for_previous_change():
     cores = create_elected_cluster()
-    # Until the leader has committed something of its own term, and applied what came before it.
+    # A leader refuses changes until it has committed an entry in its own term and applied all earlier entries.
     cores = {**cores, 1: core(1, voters=[1])}
     cores[1].campaign()
     assert cores[1].propose_membership("add_learner", 4, b"x") is None
@@ -337,7 +338,7 @@ def test_log_truncated_below_acknowledged_index_is_detected():
 
 
 def request_read_index(cores: dict[int, RaftCore], reader: int, leader: int) -> tuple[list[int], list[int]]:
-    """Let a follower ask its leader for a read. Return who gets messages of the leader, and the answer's indexes."""
+    """Send a follower's read request. Return the recipients of the leader's messages, and the read indexes."""
     cores[reader].read_index([b"read"])
     ready = cores[reader].ready()
     assert ready is not None

@@ -508,11 +508,12 @@ def test_a_crash_between_reset_and_removal_brings_no_old_entry_back(raft):
     assert len(list(raft.glob("*.log"))) == 1
 
 
+# A checkpoint transfer retains 3/4 of `hold_bytes`, so the three size thresholds are 10, 75 and 100.
 OPTIONS = ConsensusOptions(keep_bytes=10, hold_bytes=100)
 
 
 def limits(retention: LogRetention, *, durable: int = 90, first: int = 21, **followers: int) -> dict[int, int]:
-    """Return up to which index entries may go, by the bytes that must be left."""
+    """Map each number of bytes to keep to the last index that may be compacted. `n2=50` is node 2's match index."""
     heard = {int(name[1:]): match for name, match in followers.items()}
     return {
         keep: index

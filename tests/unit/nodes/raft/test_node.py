@@ -131,7 +131,7 @@ def test_membership_commit_is_persisted_before_it_is_sent():
 
 
 def acknowledged(sender: int, term: int, index: int) -> bytes:
-    """Return an eraftpb.Message by hand."""
+    """Return a hand-encoded eraftpb.Message that acknowledges the entries up to `index` to node 1."""
     return bytes([0x08, APPEND_RESPONSE, 0x10, 1, 0x18, sender, 0x20, term, 0x30, index])
 
 
@@ -151,7 +151,7 @@ def test_proposals_are_batched_while_an_entry_is_replicated():
         else:
             made.process_events([Proposal(number, b"data")])
         last.append(made.core.status().last_index)
-    # The first one leaves at once, and so does the last one.
+    # The first proposal is appended immediately, as entry 7. Later ones wait until the previous entry is committed.
     assert last == [7, 7, 7, 8, 8, 9, 9]
     made.process_events([PeerMessages(2, [acknowledged(2, 2, 9)], 0)])
     assert made.core.status().last_index == 10
@@ -191,6 +191,7 @@ def test_no_proposal_waits_for_an_entry_that_another_leader_has_replaced():
     made, sent = replica(1, [1, 2, 3], [], entry_commands=2)
     elect(made, sent)
     made.process_events([Proposal(number, b"data") for number in range(8)])
+    # Eight proposals, two per entry, fill entries 7 to 10.
     assert made.core.status().last_index == 10
     # Node 2 leads, replaces the entries by one, and transfers the leadership back.
     made.process_events([PeerMessages(2, [append(2, 3, after=(6, 2), commit=7)], 0)])
@@ -231,7 +232,7 @@ def test_full_log_with_unapplied_entries_drops_appends():
 
 
 def never_committed() -> list[StoredEntry]:
-    """Return entries of term 1 behind index 5, longer in all than the 4 KiB that the log of these tests may hold."""
+    """Return entries 6 to 65 of term 1. Together they exceed the 4 KiB log limit of these tests."""
     data = bytes([0x10, 1, 0x18, 6, 0x22, 100, *bytes(100)])
     return [StoredEntry(index, 1, data[:3] + bytes([index]) + data[4:]) for index in range(6, 66)]
 

@@ -90,6 +90,7 @@ def test_every_transfer_ends_or_names_its_obstacle_and_leaves_half_of_the_writes
         model.install(catches_up=True)
         assert (model.limit, model.pacer.list_transfers()) == (math.inf, [])
         assert model.lowest_limit >= 0.499 * write_rate * RATE
+        # Throttling stops after four times the store's size. The last round can add at most one more.
         assert model.slowed_bytes <= 5 * model.store_bytes
 
 
@@ -131,6 +132,7 @@ def test_slow_follower_loses_its_limit_until_it_is_fast_again():
     assert not model.run(100, speed=RATE / 20)
     assert model.limit == math.inf
     assert model.lowest_limit >= RATE / 2
+    # The minimum speed is 1/8 of RATE.
     assert "less than 4.0 MiB per second" in model.obstacle
     model.run(2)
     assert model.limit == pytest.approx(RATE / 2)

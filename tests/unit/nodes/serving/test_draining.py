@@ -254,6 +254,7 @@ def test_second_lease_is_refused():
 @pytest.mark.parametrize("bad", [PeerProgress(100, False), PeerProgress(89, True)])
 @pytest.mark.parametrize("node_id", [1, 2, 3])
 def test_drain_is_refused_if_voter_is_down_or_behind(bad, node_id):
+    """Index 89 is 11 entries behind the leader, one more than `max_lag`."""
     with pytest.raises(ClusterDegraded, match="node 3"):
         check(node_id, {**HEALTHY, 3: bad})
 
@@ -284,7 +285,7 @@ def test_log_clock_advances_when_wall_clock_is_set_back():
     clock.observe(50_000)
     steady[0] += 1
     assert clock.now_ms() == 51_000
-    # The clocks of the others are asked at intervals.
+    # The log clock synchronizes with the majority's clocks only every 50 ms.
     wall[0] = 60_000
     assert clock.now_ms() == 51_000
     steady[0] += 0.06

@@ -1,4 +1,4 @@
-"""The leader shares the apply between users. These tests run in virtual time."""
+"""The leader divides the applier's time fairly among users. These tests run in virtual time."""
 
 from __future__ import annotations
 
@@ -97,12 +97,14 @@ async def test_flooding_users_get_half_of_the_apply_together(flooders: list[str]
 async def test_many_small_writes_keep_their_share() -> None:
     apply = SlowApply()
     await asyncio.gather(apply.work_lightly(10), apply.flood("busy", 0.01, callers=20, duration_s=6))
+    # Half of the 6 s, plus a burst of up to 0.5 s.
     assert 2.9 < apply.seconds["busy"] < 3.6
 
 
 @in_virtual_time
 async def test_single_user_is_delayed_if_the_apply_is_behind() -> None:
     apply = SlowApply()
+    # The applier is considered behind once an outcome takes more than 2 s.
     await apply.call("user", 3)
     assert await apply.call("user", 0) > 2
     await asyncio.sleep(20)
@@ -114,6 +116,7 @@ async def test_delay_debt_and_waiting_bytes_are_bounded() -> None:
     apply = SlowApply()
     clock = asyncio.get_running_loop().time
     await apply.call("user", 500)
+    # 16 MiB is the limit for one user's delayed proposals, so the next call is refused immediately.
     waiting = asyncio.create_task(apply.call("user", 0, size=16 * MEBIBYTE))
     await asyncio.sleep(0)
     with raises_error(reasons.user_throttled):
@@ -253,6 +256,7 @@ async def test_flood_during_a_slowed_transfer_delays_only_its_user(size: int) ->
 async def test_users_get_equal_parts_of_the_write_limit() -> None:
     log = SlowedLog()
     await asyncio.gather(log.flood("a", 50_000, 20, 30), log.flood("b", 10_000, 1, 30), log.flood("c", 20_000, 3, 30))
+    # Each user gets a third of the limit for 30 s.
     assert log.written == pytest.approx(dict.fromkeys("abc", 10 * log.write_limit), rel=0.1)
 
 

@@ -52,7 +52,7 @@ def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
     cluster = add_people(replica, 5)
     imported = [(3, 2, body(n=3)), (2000, 1, body(n=4))]
     for change in (
-        # The class has a plan now, so native code creates these.
+        # The class's write plan is cached by now, so these records are created in native code.
         entries.write(create("Person"), create("Person")),
         entries.write(update(cluster, 0, body("Person", a=1)), update(cluster, 0, body("Person")), delete(cluster, 0)),
         entries.write(create("Person"), update(cluster, 7, body("Person", a=1)), delete(cluster, 1)),

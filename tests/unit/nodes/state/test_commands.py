@@ -87,7 +87,7 @@ def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None
 
 
 def test_an_entry_that_another_library_encoded_is_applied(replica: Replica) -> None:
-    # The number 1 in two bytes.
+    # Field 2 with the value 1, encoded as a non-minimal two-byte varint.
     time = tick(0).SerializeToString() + b"\x10\x81\x00"
     entry = CommittedEntry(replica.state.applied[0] + 1, 1, b"\x0a" + bytes([len(time)]) + time)
     assert len(replica.state.apply([entry])) == 1

@@ -19,6 +19,7 @@ CLASSES = {4: "V", 5: "E", 6: "Checked", 7: "Both"}
 NAMES = [b"out_", b"in_", b"out_Both", b"in_Both", b"\\u006fut_", b"in_\\ud83d\\ude00", b"out", b"in", b"name"]
 ODD_LINKS = [b'"#99999:1"', b'"#5:9999999999999999999"', b'"#-1:-1"', b'"\\u00235:0"', b'"#05:00"', b"null"]
 ODD_VALUES = [b'"\xff"', b'"\\ud800"', b'["#:"]', b'["#]"]', b'["#,#::",""]', b"{}", b"1", b"1e999999999", b"[ ]"]
+# Inside a document, these depths are at, just above and far above MAX_NESTING (200).
 ODD_VALUES += [b"[" * depth + b"]" * depth for depth in (199, 200, 20_000)]
 
 

@@ -57,6 +57,7 @@ def records(replica: Replica, cluster: int) -> list[tuple[int, int, bytes]]:
 
 
 def test_bulk_load_keeps_positions_and_versions(replica: Replica) -> None:
+    # 2**30 - 1 is MAX_IMPORTED_VERSION.
     given = [person(5, "Ada", 4), person(9, "Bob"), person(2_000, "Eve", 2**30 - 1)]
     [written] = replica.write(fill(PERSON, *given)).write.written
     assert (written.cluster, written.position, written.version) == (PERSON, 2_000, 2**30 - 1)
@@ -108,7 +109,7 @@ def test_refused_bulk_load_changes_nothing(replica: Replica) -> None:
     assert refused(fill(PERSON, person(3, "Bob"), person(4, "Bob"))) == "DUPLICATE_KEY"
     assert refused(fill(PERSON, person(3, "Bob"), (4, 1, b"[]"))) == "INVALID_DOCUMENT"
     assert refused(fill(PERSON, person(3, "Bob")), fill(PERSON, (4, 1, b"{"))) == "INVALID_DOCUMENT"
-    # Nobody reads these for an index.
+    # Documents are validated even if no index needs to parse them.
     assert refused(fill(BYTES, (3, 1, b"{}"), (4, 1, b'{"a":1,}'))) == "INVALID_DOCUMENT"
     assert refused(fill(PERSON, person(4, "Bob"), person(3, "Eve"))) == "INVALID_REQUEST"
     assert refused(fill(PERSON, person(3, "Bob"), person(3, "Bob"))) == "INVALID_REQUEST"
@@ -122,6 +123,7 @@ def test_refused_bulk_load_changes_nothing(replica: Replica) -> None:
 @pytest.mark.parametrize(
     ("record", "value"),
     [
+        # The error reports the highest allowed position, 2**62 - 1.
         ((2**62, 1, b"{}"), "4611686018427387903"),
         ((7, 2**30, b"{}"), "1073741824"),
         ((7, 1, b'{"a":1e99999}'), "1e99999"),
@@ -171,7 +173,7 @@ def test_an_import_does_not_replace_records_or_another_import(replica: Replica) 
     assert dump_store(replica.state.store) == before
 
 
-# V and E have 4 and 5 in a new database.
+# Record cluster ids. In a new database, V and E use 4 and 5, so Person gets 6.
 EXISTING = 6
 FILLED = 14
 

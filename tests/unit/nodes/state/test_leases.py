@@ -56,7 +56,7 @@ def test_lease_expires_in_log_time_on_any_command(tmp_path: Path) -> None:
     assert replica.state.store.state.lease is not None
     replica.reopen()
     assert replica.state.store.state.lease is not None
-    # A clock behind the log's does not turn it back.
+    # An earlier timestamp does not move log time backwards.
     replica.apply_ok(tick(1))
     with replica.state.store.open_view() as view:
         assert view.get_log_time_ms() == 5999

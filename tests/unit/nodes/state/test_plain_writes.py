@@ -119,7 +119,7 @@ def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.
         return native_results[-1]
 
     monkeypatch.setattr(applier, "created_records", record_result)
-    # They fill the rest of one page, and a part of the next one.
+    # A page holds 1,024 positions, so these records cross a page boundary.
     [outcome] = replica.apply_ok(write(*[create("Item", n=number) for number in range(2_000)]))
     assert any(native_results)
     assert outcome.write.written[-1] == records_pb2.Record(cluster=6, position=2_000, version=1, kind=DOCUMENT)

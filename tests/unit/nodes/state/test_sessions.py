@@ -119,7 +119,7 @@ def test_empty_request_finalizes_its_sequence_number(replica: Replica) -> None:
 
 
 def test_the_digest_of_a_request_never_changes() -> None:
-    """Another value would refuse second tries during a rolling upgrade; see `canonical`."""
+    """A different digest would make nodes reject retries during a rolling upgrade. See `encode_canonical`."""
     operations = [
         create("Person", name="Ada"),
         create_in(7, b"\x00\xff", BLOB, position=0),
@@ -203,7 +203,7 @@ def test_sessions_are_bounded(replica: Replica, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_evicted_session_is_the_same_after_restart(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    # All at one log time: the order of use is in memory only.
+    # All commands share one log time. The order of use is kept only in memory, so it must not affect eviction.
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
     first = open_session(replica)
     second = open_session(replica)

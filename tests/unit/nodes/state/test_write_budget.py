@@ -262,6 +262,7 @@ def test_repeated_requests_for_a_large_outcome_use_up_the_credit(
     session = {"session_id": replica.apply_ok(command(open_session={}))[0].open_session.session_id, "sequence": 1}
     [first] = replica.apply_ok(write(*[create("A")] * 10_000, **session))
     reasons = list_reasons(replica(*[propose_as(replica, "user", *operations, **session)] * 60))
+    # Each repeat costs 2,000 units for each of the 10,000 records, so 45 repeats use up UNAPPLIED_WORK.
     assert reasons == [reason] * 45 + ["USER_THROTTLED"] * 15
     assert replica(propose_as(replica, "user", **session)) == [first]
 

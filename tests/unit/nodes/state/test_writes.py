@@ -124,7 +124,7 @@ def test_failed_batch_leaves_no_trace(people: Replica) -> None:
         "DUPLICATE_KEY",
         {"key": '"Ada"', "index": "Person.name", "rid": "#6:0", "other": "#6:2"},
     )
-    # Not in the overlay either: the next entry's batch gets the position and the key.
+    # The failed batch left nothing in memory either: the next batch can use its position and its key.
     assert people.write(create("Person", name="Bob")).write.written[0].position == 1
 
 
@@ -190,6 +190,7 @@ def test_stale_version_and_unknown_records(people: Replica) -> None:
         b'{"@class":"Person","a":"\xff"}',
         b'{"@class":"Person","a":NaN}',
         b'{"@class":7}',
+        # MAX_NESTING is 200.
         b'{"@class":"Person","a":' + b"[" * 201 + b"]" * 201 + b"}",
         b'{"@class":"Person","a":' + b"[" * 9000 + b"]" * 9000 + b"}",
         b'{"name":"no class"}',
@@ -219,6 +220,7 @@ def test_abstract_class_holds_no_records(people: Replica) -> None:
 
 
 def test_pages_are_stamped_with_the_last_entry_that_touched_them(people: Replica) -> None:
+    # A page holds 1,024 positions, so the last record starts page 1.
     people.write(*[create_in(3, b"{}") for _ in range(1025)])
     first = people.state.applied[0]
     assert read_page_stamps(people) == {(3, 0): first, (3, 1): first}

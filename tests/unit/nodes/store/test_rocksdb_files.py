@@ -53,6 +53,7 @@ def test_files_written_by_rocksdb_are_valid(store: Path) -> None:
     assert end is not None
     assert end.offset == find_manifest(store).stat().st_size  # type: ignore[union-attr]
     data = wal(store).read_bytes()
+    # The WAL spans several of RocksDB's 32 KiB blocks.
     assert len(data) > 5 * 32_768
     assert validate_log(data) == type(end)(validate_log(data).records, len(data))
 
@@ -62,6 +63,7 @@ def lengths(data: bytes) -> list[int]:
     found = []
     at = 0
     while at < len(data):
+        # The 7-byte record header contains a checksum (4 bytes), the length (2) and the type (1).
         found.append(at + 4)
         at += 7 + int.from_bytes(data[at + 4 : at + 6], "little")
     return found
@@ -90,7 +92,7 @@ def test_a_manifest_that_a_crash_cut_short_is_opened(copy: Path) -> None:
     sound = manifest.read_bytes()
     for size in range(1, len(sound)):
         assert validate_log(sound[:size]).damage is None
-    # Nothing counted on the last record: the WAL that it would have made superfluous is there.
+    # Nothing depends on the torn last record, because the WAL that it would have made obsolete still exists.
     manifest.write_bytes(sound + sound[:5])
     Engine(copy).close()
 
@@ -115,6 +117,7 @@ def test_damaged_wal_rolls_store_back_but_invalidates_checkpoint(copy: Path, tmp
     engine = Engine(copy)
     there = [int(key.split()[1]) for key, _ in engine.scan(META, b"", b"\xff")]
     assert sorted(there) == list(range(len(there)))
+    # Writes 0 to 20 were flushed to tables. The rest were only in the WAL.
     assert 20 < len(there) < 40
     for family in FAMILIES:
         assert sum(1 for _ in engine.scan(family, b"", b"\xff")) == len(there)

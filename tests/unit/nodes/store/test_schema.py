@@ -84,6 +84,7 @@ def test_large_schema_request_takes_linear_time(replica: Replica) -> None:
         alter(*(new_class(f"C{n}") for n in range(9_000)), *(Change(create_property=one) for one in properties))
     )
     found = database(replica)
+    # The new classes, plus V and E.
     assert len(found.classes) == 9_002
     assert [one.id for one in found.clusters] == sorted(one.id for one in found.clusters)
     assert [one.name for one in found.classes] == sorted(one.name for one in found.classes)
@@ -325,13 +326,14 @@ def test_imported_pattern_does_not_block_schema_change(replica: Replica) -> None
 
 def test_patterns_count_for_the_size_of_a_definition(replica: Replica) -> None:
     """Compiling a pattern costs memory and time, and a small entry could otherwise contain 100,000 patterns."""
+    # Each pattern counts as 8 KiB towards the 8 MiB limit, so just over 1,000 fit.
     properties = [db.PropertyDefinition(name=f"p{n}", type="STRING", regexp=f"a{n}") for n in range(1_100)]
     assert replica.apply_refused(alter(new_class("A", properties=properties)))[0] == "DEFINITION_TOO_LARGE"
     replica.apply_ok(alter(new_class("A", properties=properties[:1_000])))
 
 
 def test_the_super_classes_of_a_class_are_bounded(replica: Replica) -> None:
-    """A write looks at all of them: one batch over a long chain of classes would take minutes."""
+    """A write visits every superclass, so one batch over a long inheritance chain would take minutes."""
 
     def chain(first: int, last: int) -> list[db.SchemaChange]:
         return [new_class(f"C{n}", super_classes=[f"C{n - 1}"] if n else [], abstract=True) for n in range(first, last)]
@@ -417,7 +419,7 @@ def test_invalid_class_changes_are_refused(people: Replica) -> None:
         assert definition(people, "Person") == before
     people.apply_ok(alter_class(people, "Person", strict_mode=True, custom_fields={"a": "b"}))
     assert definition(people, "Person").strict_mode
-    # Properties are changed by themselves.
+    # `alter_class` ignores properties, which have their own schema changes.
     people.apply_ok(alter_class(people, "Person", properties=[db.PropertyDefinition(name="x", type="LINK")]))
     assert list(definition(people, "Person").properties) == []
 

@@ -71,6 +71,7 @@ def test_shortened_file_never_gives_a_mixed_state(stores: Path, tmp_path: Path, 
 
 def test_unsynced_tail_is_no_damage(stores: Path, tmp_path: Path) -> None:
     store = shutil.copytree(stores / "killed", tmp_path / "store")
+    # The newest WAL contains the last three of the 12 writes.
     assert [count_writes(store) for _ in shorten_record_by_record(max(store.glob("*.log")))] == [11, 10, 9]
 
 

@@ -85,6 +85,7 @@ def test_record_corrupted_on_disk_is_not_backed_up(tmp_path: Path) -> None:
     store.records[1, 9, 7] = (2, 1, b"damaged")
     with pytest.raises(TallyMismatch, match="record cluster 9 of database `world`"):
         take_snapshot(store, tmp_path, "s1")
+    # `atlas` contains 2 record clusters of 4 pages, with 20 records per page.
     assert take_snapshot(store, tmp_path, "s2", databases=("atlas",))[0].totals.records == 160
 
 
@@ -151,6 +152,7 @@ def test_verify_and_restore_compute_the_checksums_again(tmp_path: Path, wrong: s
 
 
 def test_pages_are_found_from_the_records(tmp_path: Path) -> None:
+    # Two full pages and one more record, in record cluster 3 of database 4, at log index 1000.
     with CheckpointReader(make_checkpoint(tmp_path, 2_049)) as reader:
         assert (
             list(reader.iter_occupied_pages(4))

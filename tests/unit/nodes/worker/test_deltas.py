@@ -66,6 +66,7 @@ def test_upload_follows_the_changes_in_a_segment_of_4_mb(tmp_path: Path) -> None
         store.put(1, 3, position, Random(position).randbytes(3_900), version=2)
     second, _ = take_snapshot(store, tmp_path, "s2")
     assert (first.format, second.format, second.totals.delta_pages) == (1, 3, 1)
+    # Ten of the 1,000 records changed, so the upload should be about 1% of the first.
     assert second.totals.bytes_uploaded < 0.012 * first.totals.bytes_uploaded
     assert_restorable(tmp_path, second, store)
 
@@ -166,6 +167,7 @@ def test_delta_gives_its_segment_or_is_refused(base: bytes, raw: bytes, offset: 
     frame = compress_delta(raw, decompress_signature(compress_signature(base, digest)), digest)
     assert frame is not None
     assert decompress(frame, len(raw), base) == raw
+    # The first four bytes are the delta's magic number.
     delta = zstd.decompress(frame[4:])
     offset = -offset % len(delta)
     damaged = frame[:4] + zstd.compress(delta[:offset] + noise + delta[offset + 1 :])
@@ -247,7 +249,7 @@ def test_unchanged_page_is_stored_again_if_one_of_its_packs_is_missing(tmp_path:
 
 
 def test_worker_records_damage_once_and_removes_no_marker(tmp_path: Path) -> None:
-    """A node may lack the right to delete notes."""
+    """A node may not have permission to delete markers."""
     objects = DirectoryStore(tmp_path)
     store = build_store(10, 200, pages=1)
     [pack] = take_snapshot(store, tmp_path, "s1")[0].packs

@@ -56,7 +56,7 @@ def test_only_pages_cached_by_worker_are_dropped(table: Path) -> None:
     gaps = [(0, _PART), (_PART + _LOCKED_BYTES, 2 * _PART - _LOCKED_BYTES)]
     assert find_uncached_ranges(table) == gaps
     cache = CheckpointCache(table.parent)
-    # A large store is not read completely before the first pages go.
+    # Pages are dropped after every 64 MiB read, so a large store does not fill the cache first.
     for bytes_read, dropped_ranges in ((3 * _PART, []), (64 << 20, gaps), (65 << 20, [])):
         with mock.patch("os.posix_fadvise", wraps=os.posix_fadvise) as advise:
             cache.drop_pages_if_due(bytes_read)

@@ -38,6 +38,7 @@ from tests.support.nodes.snapshots import (
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import examples
 
+# The sample store's record pages: 2 databases x 2 record clusters x 4 pages. A snapshot adds 2 database pages.
 _PAGES = 2 * 2 * 4
 
 
@@ -129,6 +130,7 @@ def test_repository_chooses_the_compression_of_full_segments(tmp_path: Path, com
     store.put(1, 9, 9 * PAGE_POSITIONS, b"new")
     point = RecoveryPoint(open_repository(tmp_path), take_snapshot(store, tmp_path, "s2")[0])
     kinds = {(bool(row.base), stored[:4].hex()) for row, stored, _ in point.read_whole_packs()}
+    # 51445201 is the magic number of a delta, b"QDR\x01".
     assert kinds == {(False, magic), (True, "51445201")}
 
 
@@ -151,6 +153,7 @@ def test_reverted_record_is_read_but_not_uploaded(tmp_path: Path) -> None:
     store.put(1, 3, 7, b"other")
     store.put(1, 3, 7, old[2], version=old[0])
     second, counts = take_snapshot(store, tmp_path, "s2")
+    # The reverted page and the two database pages.
     assert (counts.pages_matched, counts.pages_uploaded) == (1 + 2, 0)
     assert second.content_id == first.content_id
     assert second.totals.bytes_uploaded < 2000  # a table with the new stamp
@@ -163,6 +166,7 @@ def test_a_page_whose_records_are_all_deleted_leaves_the_snapshot(tmp_path: Path
         if database == 1 and cluster == 3 and position >= 1024:
             store.put(database, cluster, position, None)
     second, _ = take_snapshot(store, tmp_path, "s2")
+    # Two database pages and eight record pages, minus the emptied one.
     assert second.totals.pages == 2 + 8 - 1
     store.pages_read.clear()
     third, _ = take_snapshot(store, tmp_path, "s3")
@@ -307,6 +311,7 @@ def test_equal_pages_are_stored_once(tmp_path: Path) -> None:
     for page in range(50):
         store.put(1, 3, page * 1024 + 5, b"the same" * 1000)
     manifest, counts = take_snapshot(store, tmp_path, "s1")
+    # The database page, and a single copy of the 50 identical pages.
     assert counts.pages_uploaded == 2
     assert verify_snapshot(open_repository(tmp_path), "s1").totals.records == 50
     assert manifest.totals.bytes_uploaded < 10_000

@@ -64,6 +64,7 @@ def test_parallel_uploads_are_bounded_and_staggered() -> None:
         filled = thread.submit(fill)
         try:
             until(lambda: len(sizes) == PARALLEL, 30, "all uploads have begun")
+            # The first pack is 1 MiB. The others grow in steps of PACK_BYTES / PARALLEL (32 / 6 MiB), rounded up.
             assert sorted(sizes) == [1, 6, 11, 16, 22, 27]
             with pytest.raises(TimeoutError):
                 filled.result(0.2)
