@@ -29,7 +29,10 @@ _SHUTDOWN_WAIT_S = 5.0
 # The native threads never exit if another library holds a channel, so after one timeout, later forks wait only briefly.
 _REPEATED_SHUTDOWN_WAIT_S = 0.2
 _POLL_INTERVAL_S = 0.002
-_CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard"))
+# The threads that a gRPC client can start. `grpc_shutdown` stops the others while it holds gRPC's initialization lock
+# (src/core/lib/surface/init.cc). A child that inherits this lock hangs when it opens its first channel.
+_CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard", b"grpc_shutdown"))
+_THREADS_DIRECTORY = Path("/proc/self/task")
 
 
 class ProcessLocal:
@@ -98,10 +101,12 @@ class ProcessState:
         if self._owner_pid is not None:
             if not self._wait_until_idle():
                 return
+            earlier_threads = set(threading.enumerate())
             self._stop_grpc()
             if self._users or _is_poller_running():
                 return
-            if not _wait_for_core_shutdown(self._shutdown_wait_s):
+            stopped_threads = earlier_threads.difference(threading.enumerate())
+            if not _wait_for_core_shutdown(stopped_threads, self._shutdown_wait_s):
                 self._shutdown_wait_s = _REPEATED_SHUTDOWN_WAIT_S
                 return
             self._shutdown_wait_s = _SHUTDOWN_WAIT_S
@@ -171,14 +176,22 @@ def _is_poller_running() -> bool:
     return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
 
 
-def _wait_for_core_shutdown(timeout_s: float) -> bool:
-    """Wait for gRPC's native threads to exit, and return whether they did. Outside Linux, assume that they did."""
+def _wait_for_core_shutdown(stopped_threads: set[threading.Thread], timeout_s: float) -> bool:
+    """Wait for gRPC's native threads to exit, and return whether they did. Outside Linux, assume that they did.
+
+    This also waits for the Python threads in `stopped_threads`. `Thread.join` can return before a thread has run the
+    destructors of gRPC's thread-local data, which take global locks.
+    """
+    if not _THREADS_DIRECTORY.exists():
+        return True
+    stopped_directories = {_THREADS_DIRECTORY / str(thread.native_id) for thread in stopped_threads}
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
-        # A thread may exit while its name is being read.
+        # If a thread exits before its name is read, list the threads again, because it may have started another one.
         with contextlib.suppress(OSError):
-            names = {file.read_bytes().strip() for file in Path("/proc/self/task").glob("*/comm")}
-            if names.isdisjoint(_CORE_THREAD_NAMES):
+            directories = set(_THREADS_DIRECTORY.iterdir())
+            names = {(directory / "comm").read_bytes().strip() for directory in directories}
+            if names.isdisjoint(_CORE_THREAD_NAMES) and directories.isdisjoint(stopped_directories):
                 return True
         time.sleep(_POLL_INTERVAL_S)
     return False

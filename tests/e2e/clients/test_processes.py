@@ -75,6 +75,7 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
     [
         "fork_before_first_call",
         "fork_after_calls",
+        "fork_during_slow_shutdown",
         "fork_after_close",
         "fork_after_asyncio_run",
         "fork_process_pool",

@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 ENVIRONMENT = dict(os.environ)
 # Registered before the import, so that it runs after any handler of the client.
@@ -113,6 +114,26 @@ def fork_after_calls() -> None:
         _run_in_child(_write_and_read, _use_new_client, coordinator.backups.list)
     assert os.environ == ENVIRONMENT
     assert b"GRPC_" not in subprocess.check_output(["env"])
+
+
+def fork_during_slow_shutdown() -> None:
+    """gRPC's shutdown thread outlives the others only once in hundreds of forks, so a thread here takes its name."""
+    is_named = threading.Event()
+    is_finished = threading.Event()
+
+    def shut_down_slowly() -> None:
+        Path("/proc/thread-self/comm").write_text("grpc_shutdown")
+        is_named.set()
+        time.sleep(1)
+        is_finished.set()
+
+    def check_shutdown_finished() -> None:
+        assert is_finished.is_set(), "the process forked while gRPC was shutting down"
+
+    _write_and_read()
+    threading.Thread(target=shut_down_slowly).start()
+    is_named.wait()
+    _run_in_child(check_shutdown_finished, _write_and_read)
 
 
 def fork_after_close() -> None:
