@@ -63,7 +63,8 @@ def part_of_other_database(*, database: object, detail: object) -> None: ...
 @define_error(
     RecordsConflict,
     Status.ABORTED,
-    message="The recovery conflicts with the current data in {records}, such as {rid}: {detail}. Nothing was changed.",
+    message="The recovery conflicts with the current data in {records}. The first conflict is at {rid}: "
+    "{detail}. Nothing was changed.",
     remedy="Use `--dry-run` to list the conflicts, `--on-conflict skip` to recover everything else, or `--on-conflict "
     "overwrite` to also replace modified records with their backed-up versions.",
 )
@@ -73,7 +74,8 @@ def records_conflict(*, records: object, rid: object, detail: object) -> None: .
 @define_error(
     UndoConflict,
     Status.ABORTED,
-    message="The undo conflicts with later changes in {records}, such as {rid}: {detail}. Nothing was changed.",
+    message="The undo conflicts with later changes in {records}. The first conflict is at {rid}: "
+    "{detail}. Nothing was changed.",
     remedy="Use `--dry-run` to list the conflicts, and undo the later statements first. Alternatively, use "
     "`--on-conflict skip` to revert everything else, or `--on-conflict overwrite` to also overwrite the newer values.",
 )

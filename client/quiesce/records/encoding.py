@@ -98,6 +98,8 @@ def encode_key(values: Sequence[Any]) -> bytes:
         return b"[%b]" % b",".join([_encode_value(value)[0] for value in values])
     except _UnencodableValue as error:
         raise InvalidDocument(where="an index key", detail=str(error)) from None
+    except RecursionError:
+        raise InvalidDocument(where="an index key", detail="it is nested too deeply") from None
 
 
 def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], bytes] | None = None) -> Iterable[bytes]:

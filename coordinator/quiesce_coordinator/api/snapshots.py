@@ -229,7 +229,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         survey = await _survey_restore_nodes(request)
         plan = plan_restore(request, manifest, survey.waiting.values())
 
-        wanted = node_pb2.RestoreNodeRequest(
+        node_request = node_pb2.RestoreNodeRequest(
             repository=repository.address_with_profile,
             repository_name=repository.name,
             protection=await repository.read_protection(),
@@ -242,7 +242,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         # If the target is the snapshot's own position, there are no archived changes to replay.
         snapshot_position = ChangePosition(manifest.log_position.index)
         if ChangePosition.from_until(request) not in (None, snapshot_position):
-            wanted.until.CopyFrom(request.until)
+            node_request.until.CopyFrom(request.until)
         if request.standby:
             source = StandbySource(
                 cluster_id=manifest.cluster_id,
@@ -251,8 +251,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                 with_users=plan.with_users,
                 staging=plan.staging,
             )
-            wanted.standby.CopyFrom(source)
-        return _PreparedRestore(repository, manifest, plan, survey, choose_node_request(wanted, survey))
+            node_request.standby.CopyFrom(source)
+        return _PreparedRestore(repository, manifest, plan, survey, choose_node_request(node_request, survey))
 
     async def AcceptLoss(
         self, request: snapshots_pb2.AcceptLossRequest, context: Context

@@ -135,28 +135,28 @@ def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) 
             survey.errors[node_id] = reasons.node_not_prepared(node_id=node_id, cluster_id=earlier.cluster_id)
 
 
-def choose_node_request(wanted: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
+def choose_node_request(requested: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
     """Return the request to send to the waiting nodes.
 
-    For a new restore, this is `wanted` with a new cluster id. To finish an earlier restore, it is the earlier request,
-    but with the repository from `wanted`, so that the restore can continue from a copy of the snapshot.
+    For a new restore, this is `requested` with a new cluster id. To finish an earlier restore, it is the earlier
+    request, but with the repository from `requested`, so that the restore can continue from a copy of the snapshot.
 
     Raises:
-        RestoreDiffers: `wanted` would restore different data than the finished nodes already hold.
+        RestoreDiffers: `requested` would restore different data than the finished nodes already hold.
     """
     request = RestoreNodeRequest()
     if (earlier := survey.earlier_request) is None:
-        request.CopyFrom(wanted)
+        request.CopyFrom(requested)
         request.cluster_id = generate_cluster_id()
         return request
 
-    if _describe_restored_state(wanted) != _describe_restored_state(earlier):
+    if _describe_restored_state(requested) != _describe_restored_state(earlier):
         state = describe_partial_cluster(survey.finished_ids, len(earlier.members))
         raise reasons.restore_differs(state=state, command=format_finish_command(earlier))
     request.CopyFrom(earlier)
-    request.repository = wanted.repository
-    request.repository_name = wanted.repository_name
-    request.protection.CopyFrom(wanted.protection)
+    request.repository = requested.repository
+    request.repository_name = requested.repository_name
+    request.protection.CopyFrom(requested.protection)
     return request
 
 

@@ -81,10 +81,10 @@ def build_admission_metrics(pools: Iterable[Pool]) -> list[Metric]:
     for pool in pools:
         capacities[pool.name,] += pool.capacity
         for caller_class in CallerClass:
-            used[pool.name, caller_class.metric_label] += pool.used_by_class[caller_class]
+            used[pool.name, caller_class.name.lower()] += pool.used_by_class[caller_class]
         # Iterate over a copy, because another thread may own the pool.
         for principal, count in dict(pool.refusals).items():
-            refusals[pool.name, principal.caller_class.metric_label, principal.name] += count
+            refusals[pool.name, principal.caller_class.name.lower(), principal.name] += count
 
     refused = CounterMetricFamily(
         "quiesce_admission_refused", "Refusals and evictions by pool and caller.", labels=["pool", "class", "caller"]

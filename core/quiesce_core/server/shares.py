@@ -46,11 +46,6 @@ class CallerClass(IntEnum):
     ADMINISTRATOR = 2
     DAEMON = 3
 
-    @property
-    def metric_label(self) -> str:
-        """The value of the `class` label in metrics. These values must stay stable, because queries may use them."""
-        return "stranger" if self is CallerClass.UNAUTHENTICATED else self.name.lower()
-
 
 # Enum member lookups are slow, and every call needs these several times.
 _UNAUTHENTICATED = CallerClass.UNAUTHENTICATED

@@ -154,7 +154,7 @@ class Scrubber:
         now_ms = clock_ms()
         if self._verification is _Verification.WANTED:
             self._begin_verification(now_ms)
-        # Clamp the saved start times, in case the clock was set back.
+        # Clamp the saved start times, in case the clock jumped backwards.
         self._progress = self._progress.limit_to(now_ms)
         is_due = self._progress.is_due(now_ms, self._period_ms)
         is_pass_running = bool(self._progress.started_ms)

@@ -25,7 +25,7 @@ from quiesce_node.worker.priority import (
     lower_priority,
 )
 
-# When a client arrives, the worker is told to start yielding within this time.
+# When a client arrives, the node signals the worker to start yielding within this time.
 _POLL_S = 0.1
 _SILENCE_S = DAY_MS / 1000
 _log = structlog.get_logger("worker")

@@ -83,7 +83,7 @@ def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
         cluster.wait_until_serving()
 
 
-@pytest.mark.promise("P1", "P5", fault="the data directory is set back")
+@pytest.mark.promise("P1", "P5", fault="the data directory is rolled back")
 def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
     with cluster_with(tmp_path, size=1) as cluster:
         with cluster.client() as client:

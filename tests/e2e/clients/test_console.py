@@ -163,7 +163,11 @@ def test_backup_runs_from_console(cluster: Cluster) -> None:
     ("statement", "error", "words"),
     [
         ("SELECT FORM Person", errors.InvalidStatement, "line 1, column 13: found `Person`"),
-        ("SELECT name\n  FROM Person WHERE a ==", errors.InvalidStatement, "line 2, column 25: found `the end`"),
+        (
+            "SELECT name\n  FROM Person WHERE a ==",
+            errors.InvalidStatement,
+            "line 2, column 25: found `<end of statement>`",
+        ),
         ("MATCH {as: a} RETURN a", errors.StatementNotSupported, "MATCH is not supported"),
         ("SELECT shortestPath(1) FROM V", errors.StatementNotSupported, "shortestPath()"),
         ("RESTORE DATABASE", errors.InvalidRequest, "requires a file name"),

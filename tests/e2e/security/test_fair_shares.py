@@ -101,7 +101,7 @@ def test_idle_connections_to_internal_port_harm_no_other_user(
             before = len(list(files.iterdir()))
             for _ in range(1_000):
                 connect(address)
-            wait_for_refusals(cluster, address, "127.0.0.1,stranger,internal_connections", 500)
+            wait_for_refusals(cluster, address, "127.0.0.1,unauthenticated,internal_connections", 500)
             assert len(list(files.iterdir())) < before + PEER_CONNECTIONS
         # A node that starts during the attack reaches the others.
         cluster.nodes[cluster.followers()[0]].stop()
@@ -124,7 +124,9 @@ def test_unauthenticated_health_watches_harm_no_other_user(
                     # This attack holds calls. A flood that is faster than the server delays all callers: see limits.md.
                     with contextlib.suppress(grpc.RpcError):
                         next(watches[-1])
-                wait_for_refusals(cluster, address, "127.0.0.1,stranger,calls", connections * 500 - OPEN_CALLS // 8)
+                wait_for_refusals(
+                    cluster, address, "127.0.0.1,unauthenticated,calls", connections * 500 - OPEN_CALLS // 8
+                )
             answer = quiesce("health", address)
             assert answer.code == 0, answer.error
 

@@ -183,7 +183,7 @@ class World:
         # For each time with wrong clocks: its true start and end, and the error.
         self.excursions: list[list[int]] = []
         self.clusters: list[Cluster] = []
-        # By id: the records of snapshots that a cluster has put into the timeline from which it was set back.
+        # By id: the records of snapshots that a cluster has put into the timeline from which it was rolled back.
         self.foreign_snapshots: dict[str, Records] = {}
         self._old_disk: Cluster | None = None
         self.promotions: list[Promotion] = []
@@ -404,7 +404,7 @@ class World:
             old.accepts_writes = self.random.random() < 0.7
 
     def promote_obsolete_standby(self) -> None:
-        """Promote a standby of a cluster that has a successor already, or that was restored or set back."""
+        """Promote a standby of a cluster that has a successor already, or that was restored or rolled back."""
         if others := [cluster for cluster in self.clusters if cluster is not self.production]:
             self._force_promotion(self.random.choice(others))
 

@@ -608,7 +608,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     ),
     Mutant(
         "archiver-mixes-two-histories",
-        breaks="a cluster that was set back continues the archive of its lost writes",
+        breaks="a cluster that was rolled back continues the archive of its lost writes",
         kill="pytest tests/unit/coordinator/archive/test_archiver.py -k rolled_back_cluster",
         where="quiesce_coordinator.cluster_state.change_log:_differs_from_change_log",
         changes={"tail.digest != committed.digest()": "False"},

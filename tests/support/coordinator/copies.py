@@ -51,7 +51,7 @@ class CopierFixture:
         return (await self.queue.load_results()).has_alarm(await self.policy())
 
     async def backup(self, index: int, *, policy: str = "nightly", cluster_id: str = "c1") -> str:
-        """Publish a snapshot with this log index. Its id is not in the order of time, as if a clock was set back."""
+        """Publish a snapshot with this log index. Its id is out of order, as if a clock jumped backwards."""
         while self.cluster.replica.state.applied[0] < index:
             self.cluster.log.append()
         snapshot_id = f"{policy or 'manual'}-{99 - index}"

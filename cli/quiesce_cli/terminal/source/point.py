@@ -101,8 +101,8 @@ class OpenedPoint:
 
     def identify(self) -> dict[str, Any]:
         """Return JSON fields that identify this state. Parquet exports store them: see docs/formats/parquet.md."""
-        taken = format_rfc3339(self.snapshot.log_position.time_ms)
-        identity = {"snapshot": self.name, "taken": taken, "cluster_id": self.snapshot.cluster_id}
+        snapshot_time = format_rfc3339(self.snapshot.log_position.time_ms)
+        identity = {"snapshot": self.name, "taken": snapshot_time, "cluster_id": self.snapshot.cluster_id}
         return identity | ({"point": to_json_form(self.point)} if self.point else {})
 
 

@@ -210,7 +210,7 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
         token: Token = error.token
         allowed = error.accepts or error.expected
         if token.type == "$END":
-            unexpected = "the end"
+            unexpected = "<end of statement>"
             line, column = _find_end_position(text)
         else:
             # The token can be the whole rest of the line. Report only its first word.
@@ -223,7 +223,7 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
         line = error.line
         column = error.column
     else:
-        unexpected = "the end"
+        unexpected = "<end of statement>"
         allowed = set(error.expected) if isinstance(error, UnexpectedEOF) else set()
         line, column = _find_end_position(text)
 

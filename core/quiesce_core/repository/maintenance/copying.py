@@ -244,16 +244,16 @@ def _copy_objects(
     # does not know their sizes in advance, but the manifest lists them.
     downloads = Channel(min_window_bytes=0)
 
-    def copy_object(wanted: _StoredObject) -> None:
+    def copy_object(stored: _StoredObject) -> None:
         # Overwrite an archived object even if it is readable now, because it stays thawed for only a few days.
         # Replacing also applies the object lock, which a repair needs because it does not publish afterwards.
-        must_replace = is_repair or wanted.name in archived_names
+        must_replace = is_repair or stored.name in archived_names
         store = target.replace_content_addressed if must_replace else target.put_content_addressed
-        with _blame_errors_on_object(wanted.name):
-            with downloads.join_queue(wanted.size) as ticket, downloads.admit_transfer(ticket, wanted.size):
-                data = source.get_verified(wanted.name, wanted.digest, wanted.size)
+        with _blame_errors_on_object(stored.name):
+            with downloads.join_queue(stored.size) as ticket, downloads.admit_transfer(ticket, stored.size):
+                data = source.get_verified(stored.name, stored.digest, stored.size)
             with upload_slots:
-                store(wanted.name, data)
+                store(stored.name, data)
 
     def choose_parallel_count(size: int) -> int:
         """Return how many objects may be in memory: as many as the link can upload in parallel, plus one waiting."""
@@ -289,11 +289,11 @@ def _copy_objects(
 
     with contextlib.closing(pool):
         # Tables come last, because every attempt resends them to compare them with the target's copies.
-        for wanted in (*wanted_packs, *tables):
-            wait_for_copies(max_pending=choose_parallel_count(wanted.size) - 1)
-            if wanted not in tables:
-                throttle.consume(wanted.size)
-            pending.add(pool.submit(wanted))
+        for stored in (*wanted_packs, *tables):
+            wait_for_copies(max_pending=choose_parallel_count(stored.size) - 1)
+            if stored not in tables:
+                throttle.consume(stored.size)
+            pending.add(pool.submit(stored))
         wait_for_copies(max_pending=0)
     markers.update_damaged_objects(
         target.objects, damaged_names=(), intact_names=list_snapshot_objects(manifest), now_ms=clock_ms()

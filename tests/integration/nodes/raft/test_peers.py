@@ -149,7 +149,7 @@ def test_peer_clocks_advance_between_messages(clocks: PeerClocks, steady: FakeMo
     clocks.record_peer_time(2, NOW_MS)
     steady.s += 2.5
     assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS + 2_500
-    # The peer's clock was set back, or its message was delayed.
+    # The peer's clock jumped backwards, or its message was delayed.
     clocks.record_peer_time(2, NOW_MS - 10)
     assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS - 10
 

@@ -182,6 +182,8 @@ def test_unbounded_nesting_is_refused() -> None:
     endless.append(endless)
     with pytest.raises(InvalidDocument, match="too deeply"):
         encode_document({"a": endless})
+    with pytest.raises(InvalidDocument, match="too deeply"):
+        encode_key([endless])
     with pytest.raises(InvalidDocument):
         decode_document(b'{"a":' + b"[" * 100_000 + b"]" * 100_000 + b"}")
 

@@ -232,8 +232,8 @@ def test_errors_name_the_unknown_identifier(people: SqlDatabase) -> None:
 
 def test_syntax_error_reports_line_and_column() -> None:
     for text, line, column, found in (
-        ("select from", 1, 12, "the end"),
-        ("select a\nfrom b\nwhere c ==", 3, 11, "the end"),
+        ("select from", 1, 12, "<end of statement>"),
+        ("select a\nfrom b\nwhere c ==", 3, 11, "<end of statement>"),
         ("selec a", 1, 1, "selec"),
         ("select a b", 1, 10, "b"),
         ("select 'abc", 1, 8, "'"),

@@ -146,7 +146,7 @@ async def test_new_changes_are_copied_and_failures_are_recorded(
     site.time_ms += 1_000
     await site.run_due_copies()
     assert list(Archive(open_repository(str(site.there)), "c1").read_changes(ChangePosition(0))) == CHANGES[:21]
-    # The first repository is set back together with the nodes, so only the copy can show that.
+    # The first repository is rolled back together with the nodes, so only the copy can show that.
     shutil.rmtree(site.here)
     shutil.move(old_disk, site.here)
     archive_changes(15, 15)
