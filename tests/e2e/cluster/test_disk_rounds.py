@@ -24,6 +24,7 @@ from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.small_disks import (
     BLOB_BYTES,
     create_blob_database,
+    enlarge_disk,
     fill_disk,
     read_disk,
     run_on_small_disks,
@@ -35,11 +36,17 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 # The size of the disks in MiB, and the reserve. 1 GiB is the default of large disks; "" is the default of 5 %.
 SETTINGS = ((60, ""), (64, "16MiB"), (80, ""), (80, "20MiB")) * 2 + ((1_850, "1GiB"), (400, "100MiB"))
 ROUNDS = range(int(os.environ.get("DISK_ROUNDS", "4")))
+# Enough for a copy of the store without `junk`, because `shop` holds at most 5 MiB.
+STATE_TRANSFER_BYTES = 8 * MEBIBYTE
 
 
 def back_up(cluster: Cluster, *options: str) -> None:
     answer = quiesce("backup", "--coordinator", cluster.coordinator_address, *options, timeout_s=180)
     assert answer.code == 0, answer.error
+
+
+def has_refused_state_transfer(cluster: Cluster, node: int) -> bool:
+    return "not enough free space for a checkpoint" in cluster.nodes[node].log.read_text()
 
 
 def drop_and_await_writes(cluster: Cluster, client: Client, large_fillers: Sequence[Path] = ()) -> None:
@@ -102,6 +109,11 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
             stored = {record.rid: hash(record.body) for record in client.database(database).scan()}
             assert hashes.items() <= stored.items()
         back_up(cluster, "--database", "shop")
+        for node, disk in disks.items():
+            # A node that has fallen behind the leader's log never applies the drop. It needs space for a second store,
+            # as docs/runbooks/disk-full.md says.
+            if has_refused_state_transfer(cluster, node):
+                enlarge_disk(disk, STATE_TRANSFER_BYTES)
         junk_bytes = len(acknowledged["junk"]) * BLOB_BYTES
         fillers = [filler for disk in disks.values() for filler in disk.glob("filler")]
         drop_and_await_writes(cluster, client, [filler for filler in fillers if filler.stat().st_size > junk_bytes])
@@ -115,6 +127,24 @@ def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> Non
         fill_disk(disks[follower], leave=25 * MEBIBYTE)
         write_blobs(client, "junk", 50 * MEBIBYTE)
         assert read_disk(cluster, follower, client).full
+        drop_and_await_writes(cluster, client)
+
+
+def test_follower_behind_the_log_catches_up_after_its_disk_is_enlarged(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 60 * MEBIBYTE) as (cluster, disks), cluster.client(timeout_s=5) as client:
+        for database in ("shop", "junk"):
+            create_blob_database(client, database)
+        write_blobs(client, "shop", 5 * MEBIBYTE)
+        write_blobs(client, "junk", 30 * MEBIBYTE)
+        follower = cluster.followers()[0]
+        cluster.nodes[follower].kill()
+        fill_disk(disks[follower], leave=2 * MEBIBYTE)
+        # When their own disks fill up, the other nodes discard the log that the follower needs.
+        write_blobs(client, "junk", 60 * MEBIBYTE)
+        cluster.nodes[follower].start()
+        until(lambda: has_refused_state_transfer(cluster, follower), 60, "the state transfer does not fit")
+
+        enlarge_disk(disks[follower], STATE_TRANSFER_BYTES)
         drop_and_await_writes(cluster, client)
 
 

@@ -66,6 +66,14 @@ def fill_disk(disk: Path, *, leave: int) -> None:
                 size //= 2
 
 
+def enlarge_disk(disk: Path, extra_bytes: int) -> None:
+    """Enlarge a disk of `run_on_small_disks` while its node is running."""
+    process_directory, _, mount_point = str(disk).partition("/root")
+    size_bytes = shutil.disk_usage(disk).total + extra_bytes
+    remount = ["mount", "-o", f"remount,size={size_bytes}", mount_point]
+    subprocess.run(["nsenter", f"--mount={process_directory}/ns/mnt", *remount], check=True)
+
+
 def read_disk(cluster: Cluster, node: int, client: Client) -> DiskSpace:
     """Return what a node says about its disk; zeros if it does not answer."""
     status = cluster.status(node, client)
