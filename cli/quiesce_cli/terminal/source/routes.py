@@ -25,7 +25,7 @@ from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshots_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
-from quiesce_cli.terminal.options import TIMEOUT_S
+from quiesce_cli.terminal.options import LONG_TIMEOUT_S
 from quiesce_cli.terminal.output import pass_output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
@@ -163,8 +163,8 @@ class CoordinatorRoute:
     def __init__(self, source: Source) -> None:
         self._name = source.repository
         self._source_cluster = source.source_cluster
-        # Each call chooses its own timeout. Listings should fail fast because a user is waiting, whereas a
-        # modification must not time out with an unknown outcome.
+        # Each call chooses its own timeout. A read must leave the coordinator enough time for a remote repository.
+        # A modification waits even longer, because its outcome is unknown after a timeout.
         self._connect = partial(connect_coordinator, source.coordinator)
 
     def resolve_id(self, snapshot_id: str) -> str:
@@ -175,11 +175,11 @@ class CoordinatorRoute:
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""
-        return to_protos(self._connect(TIMEOUT_S).snapshots.list(self._name))
+        return to_protos(self._connect(LONG_TIMEOUT_S).snapshots.list(self._name))
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
         """Return a snapshot with its manifest."""
-        snapshots = self._connect(None if with_window else TIMEOUT_S).snapshots
+        snapshots = self._connect(None if with_window else LONG_TIMEOUT_S).snapshots
         return snapshots.get(
             snapshot_id, repository=self._name, source_cluster=self._source_cluster, with_window=with_window
         ).proto
@@ -192,7 +192,7 @@ class CoordinatorRoute:
             waits.show(step.proto.repository_wait)
             on_progress(step.pages_done, step.pages_total)
 
-        snapshots = self._connect(TIMEOUT_S).snapshots
+        snapshots = self._connect(LONG_TIMEOUT_S).snapshots
         return snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:
