@@ -163,11 +163,12 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     with page.expect_response("**/status/health") as health:
         log_in(page, "bob")
     assert "state-unknown" not in [condition["kind"] for condition in health.value.json()["conditions"]]
-    expect(get_headline(page)).to_contain_text("needs the access right monitor")
+    expect(get_headline(page)).to_have_text("Permission denied.")
+    expect(page.locator(".headline")).to_contain_text("needs the access right monitor")
     expect(page.locator("[data-status=bad]")).to_have_count(0)
     open_view(page, "Data")
     page.get_by_label("As of").select_option(index=1)
-    expect(verdict).to_contain_text("3 records removed, 4 changed, 1 added. 1 change of the schema.")
+    expect(verdict).to_contain_text("3 records removed, 4 changed, 1 added. 1 change to the schema.")
     expect(databases.locator("option")).to_have_text(["people"])
     changes.get_by_role("button", name="Person").click()
     expect(changes.locator(".inside tbody tr").first).to_contain_text('name: "Person 0" → "Oops"')
@@ -203,13 +204,13 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     verdict.wait_for()
     paste_into_shell(page, site, changes.locator(".remedy").last, confirm=True)
     page.reload()
-    expect(verdict).to_contain_text("Nothing differs.")
+    expect(verdict).to_contain_text("No differences.")
     databases.select_option(label="orders")
-    expect(verdict).to_contain_text("The cluster has no database orders now.")
+    expect(verdict).to_contain_text("Database orders does not currently exist in the cluster.")
     take_screenshot(page, site, "snapshot-dropped")
     paste_into_shell(page, site, changes, confirm=True)
     page.reload()
-    expect(verdict).to_contain_text("Nothing differs.")
+    expect(verdict).to_contain_text("No differences.")
     page.set_viewport_size({"width": 390, "height": 800})
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
@@ -290,7 +291,7 @@ def use_repositories_view(page: Page, site: Production) -> None:
     expect(default).to_have_text([format_size(stored_bytes), "1", today, *protection, POLICY, "–"])
     copies = f"{POLICY}, from default: 1"
     expect(offsite).to_have_text([re.compile("iB$"), "2", today, *protection, SECOND_POLICY, copies])
-    expect(get_headline(page)).to_have_text("The newest snapshot is only in offsite.")
+    expect(get_headline(page)).to_have_text("The newest snapshot is stored only in the offsite repository.")
     take_screenshot(page, site, "repositories")
 
 
