@@ -109,7 +109,8 @@ def configure_logs(*, log_format: str, level: str, **fields: object) -> None:
             *renderers,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
-        logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
+        # With PYTHONUNBUFFERED, `print` writes the newline separately, so a kill could join two log lines.
+        logger_factory=structlog.WriteLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
     event_log.set_sink(log_event, with_debug=level == "debug")
