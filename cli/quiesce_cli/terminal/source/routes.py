@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 import click
@@ -25,7 +24,6 @@ from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshots_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
-from quiesce_cli.terminal.options import LONG_TIMEOUT_S
 from quiesce_cli.terminal.output import pass_output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
@@ -163,9 +161,8 @@ class CoordinatorRoute:
     def __init__(self, source: Source) -> None:
         self._name = source.repository
         self._source_cluster = source.source_cluster
-        # Each call chooses its own timeout. A read must leave the coordinator enough time for a remote repository.
-        # A modification waits even longer, because its outcome is unknown after a timeout.
-        self._connect = partial(connect_coordinator, source.coordinator)
+        # The client's default timeouts leave the coordinator enough time to reach a remote repository.
+        self._client = connect_coordinator(source.coordinator)
 
     def resolve_id(self, snapshot_id: str) -> str:
         """Resolve a snapshot id or `latest` to the actual id, for requests that cannot specify a source cluster."""
@@ -175,12 +172,11 @@ class CoordinatorRoute:
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""
-        return to_protos(self._connect(LONG_TIMEOUT_S).snapshots.list(self._name))
+        return to_protos(self._client.snapshots.list(self._name))
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
         """Return a snapshot with its manifest."""
-        snapshots = self._connect(None if with_window else LONG_TIMEOUT_S).snapshots
-        return snapshots.get(
+        return self._client.snapshots.get(
             snapshot_id, repository=self._name, source_cluster=self._source_cluster, with_window=with_window
         ).proto
 
@@ -192,25 +188,24 @@ class CoordinatorRoute:
             waits.show(step.proto.repository_wait)
             on_progress(step.pages_done, step.pages_total)
 
-        snapshots = self._connect(LONG_TIMEOUT_S).snapshots
-        return snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
+        return self._client.snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:
         """Delete a snapshot. If it is already missing from the repository, clear the warnings about it."""
-        self._connect().snapshots.delete(snapshot_id, repository=self._name, force=force)
+        self._client.snapshots.delete(snapshot_id, repository=self._name, force=force)
 
     def pin(self, snapshot_id: str, reason: str, owner: str) -> None:
         """Keep a snapshot and its copies until it is unpinned."""
-        self._connect().snapshots.pin(snapshot_id, reason, by=owner, repository=self._name)
+        self._client.snapshots.pin(snapshot_id, reason, by=owner, repository=self._name)
 
     def unpin(self, snapshot_id: str) -> int:
         """Remove all pins from a snapshot, and return how many there were."""
-        return self._connect().snapshots.unpin(snapshot_id, repository=self._name)
+        return self._client.snapshots.unpin(snapshot_id, repository=self._name)
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
         """Delete objects that have been unused for the whole grace period."""
         grace_s = None if grace_ms is None else grace_ms / 1000
-        return self._connect().retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
+        return self._client.retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
 
     def read_history(
         self, *, since_ms: int | None = None, until_ms: int | None = None, **filters: Any
@@ -222,4 +217,4 @@ class CoordinatorRoute:
                 "of its own cluster."
             )
         filters |= {"since": to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
-        return self._connect().snapshot_records.get_history(repository=self._name, **filters).proto
+        return self._client.snapshot_records.get_history(repository=self._name, **filters).proto

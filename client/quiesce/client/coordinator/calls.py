@@ -94,7 +94,8 @@ class CoordinatorDispatcher:
 
         Nothing is retried after the first response, because the caller would receive responses twice.
         """
-        failover_deadline_s = time.monotonic() + FAILOVER_S
+        # The failover period starts at the first failure. Otherwise, one attempt with a long timeout could use it up.
+        failover_deadline_s: float | None = None
         repository_outage = _RepositoryOutage(self._repository_wait_s)
         # Whether an earlier attempt may have taken effect even though it failed.
         maybe_applied = False
@@ -121,9 +122,11 @@ class CoordinatorDispatcher:
                 # with RepositoryUnreachable. A snapshot read continues after its timeout, so the retry gets its result.
                 awaits_repository = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
                 if awaits_repository and await repository_outage.wait_before_retry(error):
-                    failover_deadline_s = time.monotonic() + FAILOVER_S
+                    failover_deadline_s = None
                     continue
 
+                if failover_deadline_s is None:
+                    failover_deadline_s = time.monotonic() + FAILOVER_S
                 if isinstance(error, CoordinatorNotLeader):
                     awaits_leader = True
                 if time.monotonic() >= failover_deadline_s or not self._can_retry(address, call, error, awaits_leader):

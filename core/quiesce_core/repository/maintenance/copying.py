@@ -248,12 +248,12 @@ def _copy_objects(
         # Overwrite an archived object even if it is readable now, because it stays thawed for only a few days.
         # Replacing also applies the object lock, which a repair needs because it does not publish afterwards.
         must_replace = is_repair or stored.name in archived_names
-        store = target.replace_content_addressed if must_replace else target.put_content_addressed
+        upload = target.replace_content_addressed if must_replace else target.put_content_addressed
         with _blame_errors_on_object(stored.name):
             with downloads.join_queue(stored.size) as ticket, downloads.admit_transfer(ticket, stored.size):
                 data = source.get_verified(stored.name, stored.digest, stored.size)
             with upload_slots:
-                store(stored.name, data)
+                upload(stored.name, data)
 
     def choose_parallel_count(size: int) -> int:
         """Return how many objects may be in memory: as many as the link can upload in parallel, plus one waiting."""
