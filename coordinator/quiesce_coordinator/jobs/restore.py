@@ -135,28 +135,28 @@ def _adopt_earlier_restore(survey: NewMembers, restored: dict[str, NodeStatus]) 
             survey.errors[node_id] = reasons.node_not_prepared(node_id=node_id, cluster_id=earlier.cluster_id)
 
 
-def choose_node_request(proposal: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
+def choose_node_request(new_request: RestoreNodeRequest, survey: NewMembers) -> RestoreNodeRequest:
     """Return the request to send to the waiting nodes.
 
-    For a new restore, this is `proposal` with a new cluster id. To finish an earlier restore, it is the earlier
-    request, but with the repository from `proposal`, so that the restore can continue from a copy of the snapshot.
+    For a new restore, this is `new_request` with a new cluster id. To finish an earlier restore, it is the earlier
+    request, but with the repository from `new_request`, so that the restore can continue from a copy of the snapshot.
 
     Raises:
-        RestoreDiffers: `proposal` would restore different data than the finished nodes already hold.
+        RestoreDiffers: `new_request` would restore different data than the finished nodes already hold.
     """
     request = RestoreNodeRequest()
     if (earlier := survey.earlier_request) is None:
-        request.CopyFrom(proposal)
+        request.CopyFrom(new_request)
         request.cluster_id = generate_cluster_id()
         return request
 
-    if _describe_restored_state(proposal) != _describe_restored_state(earlier):
+    if _describe_restored_state(new_request) != _describe_restored_state(earlier):
         state = describe_partial_cluster(survey.finished_ids, len(earlier.members))
         raise reasons.restore_differs(state=state, command=format_finish_command(earlier))
     request.CopyFrom(earlier)
-    request.repository = proposal.repository
-    request.repository_name = proposal.repository_name
-    request.protection.CopyFrom(proposal.protection)
+    request.repository = new_request.repository
+    request.repository_name = new_request.repository_name
+    request.protection.CopyFrom(new_request.protection)
     return request
 
 

@@ -91,11 +91,13 @@ class CoordinatorDispatcher:
 
         * The backup repository is unreachable or slow: retry for the client's `repository_wait`.
         * The coordinator is down, overloaded or not the leader: retry for FAILOVER_S, so that another can take over.
+          Even if that time has passed, a call gets as many attempts as there are coordinators.
 
         Nothing is retried after the first response, because the caller would receive responses twice.
         """
         # The failover period starts at the first failure. Otherwise, one attempt with a long timeout could use it up.
         failover_deadline_s: float | None = None
+        failed_attempts = 0
         repository_outage = _RepositoryOutage(self._repository_wait_s)
         # Whether an earlier attempt may have taken effect even though it failed.
         maybe_applied = False
@@ -129,7 +131,9 @@ class CoordinatorDispatcher:
                     failover_deadline_s = time.monotonic() + FAILOVER_S
                 if isinstance(error, CoordinatorNotLeader):
                     awaits_leader = True
-                if time.monotonic() >= failover_deadline_s or not self._can_retry(address, call, error, awaits_leader):
+                failed_attempts += 1
+                is_exhausted = time.monotonic() >= failover_deadline_s and failed_attempts >= len(self.addresses)
+                if is_exhausted or not self._can_retry(address, call, error, awaits_leader):
                     # If an attempt may have taken effect, the error must not claim that nothing was changed.
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):
                         raise

@@ -41,7 +41,10 @@ async def test_read_timeout_is_not_an_unknown_outcome() -> None:
     assert caught.value.exit_code == Unavailable.exit_code != unknown.value.exit_code
 
 
-async def test_read_fails_over_after_a_timeout_longer_than_the_failover_period(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("hanging_count", [1, 2])
+async def test_read_fails_over_after_a_timeout_longer_than_the_failover_period(
+    monkeypatch: pytest.MonkeyPatch, hanging_count: int
+) -> None:
     class Hanging(jobs_pb2_grpc.JobsServicer):
         async def List(self, *_: object) -> None:  # type: ignore[override]  # noqa: N802
             await asyncio.Event().wait()
@@ -54,7 +57,7 @@ async def test_read_fails_over_after_a_timeout_longer_than_the_failover_period(m
     monkeypatch.setattr(calls, "FAILOVER_S", timeout_s - 1)
     async with contextlib.AsyncExitStack() as stack:
         addresses = []
-        for service in (Hanging(), Healthy()):  # type: ignore[abstract]
+        for service in (*[Hanging()] * hanging_count, Healthy()):  # type: ignore[abstract]
             server = RpcServer("127.0.0.1:0")
             jobs_pb2_grpc.add_JobsServicer_to_server(service, server.grpc)
             addresses.append(f"127.0.0.1:{await server.start([])}")
