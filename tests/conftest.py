@@ -16,10 +16,12 @@ from hypothesis.internal.conjecture import providers
 
 from dev.harness.paths import ROOT
 from tests.support.graph_export import write_graph_export
-from tests.support.sampling import EXHAUSTIVE
+from tests.support.sampling import EXHAUSTIVE, examples
 
-pytest_plugins = ["tests.support.cleanup", "tests.support.repository.fixtures"]
+pytest_plugins = ["tests.support.cleanup", "tests.support.memory_directory", "tests.support.repository.fixtures"]
 
+# Tests with these fixtures need an emulator from npm or Go, or root.
+_EXTENDED_FIXTURES = {"azure", "google", "small_disk"}
 # Every scenario has these.
 _CHEAP_FIXTURES = ("identity", "forked_starts", "patient_connections")
 
@@ -35,9 +37,13 @@ structlog.configure(processors=[*structlog.get_config()["processors"][:-1], _PLA
 # In the background of a shell Ctrl-C is ignored, and would be by all that tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # Only `make test-exhaustive` tries other examples in each run.
-# How long an example takes says what else the machine does.
+# There is no deadline, because the duration of an example depends on the machine's other load.
 settings.register_profile(
-    "quiesce", derandomize=not EXHAUSTIVE, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    "quiesce",
+    max_examples=examples(100),
+    derandomize=not EXHAUSTIVE,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("quiesce")
 if not EXHAUSTIVE:
@@ -81,12 +87,22 @@ def pytest_collection() -> None:
     gc.disable()
 
 
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark the tests that belong to `make test-extended` because of their folder or their fixtures."""
+    is_further_scenario = item.nodeid.startswith("tests/e2e/") and not item.nodeid.startswith("tests/e2e/promises/")
+    if is_further_scenario or _EXTENDED_FIXTURES.intersection(item.fixturenames):
+        item.add_marker(pytest.mark.extended)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Group the tests that pytest-xdist must send to the same worker."""
     for item in items:
         if item.nodeid.startswith("tests/compat/interop/") and "engine" in getattr(item, "fixturenames", ()):
             # OrientDB takes seconds to start, so only one process of pytest-xdist starts it.
             item.add_marker(pytest.mark.xdist_group("engine"))
-        if shares_a_fixture(item):
+        # pytest-xdist's work grows with the square of the number of groups, so short tests are grouped by file.
+        is_short = item.nodeid.startswith(("tests/unit/", "tests/integration/"))
+        if shares_a_fixture(item) or (is_short and not item.get_closest_marker("xdist_group")):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
@@ -97,6 +113,8 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
+    # By default, a collection starts after every 700 allocations.
+    gc.set_threshold(20_000)
     gc.enable()
 
 

@@ -1,4 +1,4 @@
-# Each change: .ci/run with the oldest Python, and the tests with the others.
+# Runs the suites of .ci/run as parallel jobs: all of them with the oldest Python, and the main ones with newer versions.
 name: CI
 
 on:
@@ -15,17 +15,19 @@ concurrency:
 
 jobs:
   check:
-    name: Python ${{ matrix.python }}
+    name: ${{ matrix.suite }} (Python ${{ matrix.python }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
+        python: ["3.11"]
+        suite: [lint, test, extended, chaos-and-interop, faults-and-demo]
         include:
-          - { python: "3.11", command: make build && .ci/run }
-          - { python: "3.12", command: make test }
-          - { python: "3.13", command: make test }
-          - { python: "3.14", command: make test test-e2e }
+          - { python: "3.12", suite: test }
+          - { python: "3.13", suite: test }
+          - { python: "3.14", suite: test }
+          - { python: "3.14", suite: extended }
     steps:
       - uses: actions/checkout@v5
         with:
@@ -33,8 +35,8 @@ jobs:
       - uses: ./.github/actions/prepare
         with:
           python: ${{ matrix.python }}
-      - run: ${{ matrix.command }}
-      - if: matrix.python == '3.11'
+      - run: make build && .ci/run ${{ matrix.suite }}
+      - if: matrix.suite == 'lint'
         uses: actions/upload-artifact@v4
         with:
           name: documentation

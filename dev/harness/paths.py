@@ -42,5 +42,5 @@ def program(name: str, package: str) -> str:
     """Return the path of a program from `make install-tools`, or on the PATH. Skip the test without it."""
     path = shutil.which(name, path=Path(sys.executable).parent) or shutil.which(name)
     if path is None:
-        skip_for_missing_tool(f"needs {name}, of {package}")
+        skip_for_missing_tool(f"needs {name} from {package}; see `make install-tools`")
     return path

@@ -1,4 +1,4 @@
-"""A real S3 server for tests: MinIO. `make install-tools` installs it."""
+"""A real S3 server for tests: MinIO. `make test` installs it."""
 
 from __future__ import annotations
 

@@ -29,6 +29,7 @@ from dev.harness.waiting import until
 from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_node.worker.priority import find_uncached_ranges
 
+pytestmark = pytest.mark.disk
 CREATE_CONTAINER_AND_WAIT = """
 import sys
 from dev.benchmarks.cgroups import create_container
@@ -70,6 +71,7 @@ def count_throttled_periods(container: Container) -> int:
     return int(statistics["nr_throttled"])
 
 
+@pytest.mark.extended
 def test_limits_are_applied_and_lifted(disk: str) -> None:
     with run_process("sha256sum", "/dev/zero") as busy, create_container("busy", disk) as container:
         disk_limit = container.io.directory / {1: "blkio.throttle.read_bps_device", 2: "io.max"}[container.io.version]
@@ -81,6 +83,7 @@ def test_limits_are_applied_and_lifted(disk: str) -> None:
         assert "1234567" not in disk_limit.read_text()
 
 
+@pytest.mark.extended
 def test_worker_in_a_container_uses_no_more_cores_than_its_limit(disk: str) -> None:
     with (
         run_process(sys.executable, "-c", CHOOSE_CORES_OF_A_DRAINED_WORKER) as worker,
@@ -91,6 +94,7 @@ def test_worker_in_a_container_uses_no_more_cores_than_its_limit(disk: str) -> N
         assert worker.communicate("\n", timeout=60)[0] == "1\n"
 
 
+@pytest.mark.extended
 def test_interrupt_removes_the_container_with_its_processes(disk: str) -> None:
     with run_process("cat") as server:
         with contextlib.suppress(KeyboardInterrupt), create_container("interrupted", disk) as container:
@@ -101,6 +105,7 @@ def test_interrupt_removes_the_container_with_its_processes(disk: str) -> None:
     assert not container.io.directory.exists()
 
 
+@pytest.mark.extended
 def test_container_of_another_run_is_removed_only_after_that_run_was_killed(disk: str) -> None:
     with (
         run_process("cat") as server,

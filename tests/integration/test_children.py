@@ -39,6 +39,8 @@ from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION
 from tests.support.children import is_dead
 from tests.support.nodes.snapshots import build_worker_task
 
+pytestmark = pytest.mark.extended
+
 TASKS: dict[ChildProgram[Any], object] = {
     ARCHIVER: ArchiverTask([], "c1", "/repository", Protection(), b"", 1.0, None, "c1"),
     FOLLOWER: FollowerTask([], "/repository", Protection()),

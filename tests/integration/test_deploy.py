@@ -17,8 +17,6 @@ from unittest import mock
 
 import click
 import pytest
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 from ruamel.yaml import YAML
 
 from dev.harness.paths import program
@@ -70,6 +68,7 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
 
 
 @pytest.mark.parametrize("daemon", ["node", "coordinator", "web"])
+@pytest.mark.extended
 def test_systemd_accepts_unit(project_root: Path, tmp_path: Path, daemon: str) -> None:
     unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
     # It checks that the program exists, so the unit gets the path of this environment.
@@ -285,6 +284,7 @@ def test_image_sources_exist_and_are_not_ignored(compose: dict[str, Any], projec
         assert any(Path(kept_path).is_relative_to(path) for kept_path in kept), path
 
 
+@pytest.mark.extended
 def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
     promtool = program("promtool", "Debian's package prometheus")
     rules = project_root / "deploy" / "prometheus"
@@ -294,6 +294,7 @@ def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.extended
 def test_prometheus_accepts_dashboard_queries(project_root: Path, tmp_path: Path) -> None:
     promtool = program("promtool", "Debian's package prometheus")
     queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
@@ -344,17 +345,3 @@ def test_distributions_and_chart_have_one_version(project_root: Path, distributi
     assert f"quiesce=={version}" in distributions["quiesce-core"]["dependencies"]
     assert f"quiesce=={version}" in distributions["quiesce-server"]["dependencies"]
     assert f"quiesce-core=={version}" in distributions["quiesce-server"]["dependencies"]
-
-
-@pytest.mark.parametrize("lock", ["requirements.lock", "deploy/requirements.lock"])
-def test_the_lock_files_have_each_dependency_in_a_version_that_fits(
-    project_root: Path, distributions: dict[str, dict[str, Any]], lock: str
-) -> None:
-    pyproject = tomllib.loads((project_root / "pyproject.toml").read_text())
-    requirements = [Requirement(text) for project in distributions.values() for text in project["dependencies"]]
-    wanted = [requirement for requirement in requirements if requirement.name not in distributions]
-    if lock == "requirements.lock":
-        wanted += [Requirement(text) for group in pyproject["dependency-groups"].values() for text in group]
-    locked = re.findall(r"^([\w.-]+)==(\S+)", (project_root / lock).read_text(), re.MULTILINE)
-    versions = {canonicalize_name(name): version for name, version in locked}
-    assert [one for one in wanted if versions.get(canonicalize_name(one.name), "0") not in one.specifier] == []

@@ -50,6 +50,9 @@ from tests.support.kubernetes import (
 )
 from tests.support.tools.output import to_client_result
 
+# These tests need Helm and kubectl.
+pytestmark = pytest.mark.extended
+
 # `quiesce` commands in the pods read these, and so do the daemons.
 COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
 OTHER_VALUES = {

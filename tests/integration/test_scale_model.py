@@ -22,7 +22,7 @@ from quiesce_core.repository.removal import remove_for_operator
 from quiesce_core.repository.storage import storage
 from tests.support.errors import raises_error
 
-pytestmark = pytest.mark.usefixtures("small_groups")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("small_groups")]
 _GROUP_COUNT = 3 * RELISTED_GROUPS
 
 

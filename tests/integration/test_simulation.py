@@ -16,8 +16,6 @@ from tests.support.sampling import EXHAUSTIVE, sample
 
 ROOT = Path("/disk")
 SEEDS = range(1, 201 if EXHAUSTIVE else 26)
-# pytest-xdist starts the larger groups first. Otherwise these tests would run alone at the end.
-pytestmark = pytest.mark.xdist_group("simulation")
 
 
 @pytest.fixture
@@ -30,6 +28,7 @@ def counts() -> Counter[str]:
     return total
 
 
+@pytest.mark.extended
 def test_runs_reach_every_coverage_target(counts):
     assert counts["crashes"] > len(SEEDS)
     assert counts["terms"] > len(SEEDS)
@@ -58,6 +57,10 @@ def test_runs_reach_every_coverage_target(counts):
         assert counts[rare] > 0, f"no {rare} in {counts}"
 
 
+def test_one_seed_keeps_the_invariants() -> None:
+    assert simulate(0, 3000).broken is None
+
+
 def trace(seed: int, hash_seed: int, project_root: Path) -> str:
     command = [
         sys.executable,
@@ -76,6 +79,7 @@ def trace(seed: int, hash_seed: int, project_root: Path) -> str:
     return done.stdout.rpartition("1 seeds in ")[0]
 
 
+@pytest.mark.extended
 def test_seed_is_deterministic_across_hash_seeds(project_root):
     for seed in sample((7, 26), one_in=2):
         first = trace(seed, 1, project_root)

@@ -10,7 +10,6 @@ from dev.harness.paths import program
 from dev.scripts import install_tools
 from tests.support.guarantees import ALL, CI, QUICK, Proof, find_gaps
 from tests.support.shards import run_shards
-from tests.support.skipped import summarize_skips
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", SkipTest), ("true", FileNotFoundError)])
@@ -33,17 +32,6 @@ def test_failed_installation_fails_only_in_ci(tmp_path: Path, monkeypatch: pytes
     # `sh` is on the PATH, and needs no channel.
     with pytest.raises(SystemExit, match=r"Missing: absent$"):
         install_tools.main()
-
-
-def test_summary_counts_skips_of_all_reports_by_reason(tmp_path: Path) -> None:
-    def write_report(name: str, *reasons: str) -> Path:
-        cases = "".join(f'<testcase><skipped type="pytest.skip" message="{text}"/></testcase>' for text in reasons)
-        (tmp_path / name).write_text(f"<testsuites><testsuite><testcase/>{cases}</testsuite></testsuites>")
-        return tmp_path / name
-
-    reports = [write_report("unit", "needs root", "needs minio"), write_report("scenarios", "needs minio")]
-    assert summarize_skips(reports) == "Skipped 3: needs minio (2); needs root (1)"
-    assert summarize_skips([write_report("complete")]) == "No test was skipped."
 
 
 def test_shards_continue_after_a_failure_and_begin_again_after_success(tmp_path: Path) -> None:

@@ -9,12 +9,18 @@ from tests.robustness.undos.history import run_history
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.extended
 def test_undos_and_recoveries_equal_the_model() -> None:
     counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(12)), Counter[str]())
     assert all(counts[case] for case in ("atomic", "steps", "kill", "write beside a job"))
 
 
 @pytest.mark.parametrize("seed", [5135, 5309, 5310, 5361])
+@pytest.mark.extended
 def test_undo_that_overlaps_an_undo_of_several_statements(seed: int) -> None:
     """These histories had a needless conflict, a revived record, an unlisted edge, and a rerun that listed too much."""
     run_history(InProcess(), seed, command_count=6)
+
+
+def test_one_history_equals_the_model() -> None:
+    run_history(InProcess(), seed=12, command_count=6)

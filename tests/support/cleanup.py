@@ -15,7 +15,8 @@ def call_after_test(close: Callable[[], object]) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _clean_up() -> Iterator[None]:
+def _clean_up(memory_directory: object) -> Iterator[None]:
+    """Depends on `memory_directory`, so that stores are closed before their files are deleted."""
     global _running_test
     with ExitStack() as _running_test:
         yield

@@ -43,11 +43,13 @@ class _Collector:
     def __init__(self) -> None:
         self.proofs: set[Proof] = set()
 
+    @pytest.hookimpl(trylast=True)
     def pytest_itemcollected(self, item: pytest.Function) -> None:
         if any(item.get_closest_marker(name) for name in ("skip", "xfail")):
             return
         path = str(item.path.relative_to(ROOT / "tests"))
-        command = QUICK if path.startswith(("unit/", "integration/", "e2e/promises/")) else CI
+        is_quick = path.startswith(("unit/", "integration/", "e2e/")) and not item.get_closest_marker("extended")
+        command = QUICK if is_quick else CI
         if item.get_closest_marker("long"):
             command = ALL
         for node, mark in item.iter_markers_with_node("promise"):

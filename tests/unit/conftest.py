@@ -1,6 +1,11 @@
-"""A unit test opens no socket and starts no process. A test that needs either belongs in tests/integration."""
+"""A unit test opens no socket, starts no process and does not sleep. Other tests belong in tests/integration.
 
+`time.sleep` returns at once here. An asynchronous test that must let time pass uses tests/support/virtual_time.py.
+"""
+
+import os
 import sys
+import time
 from collections.abc import Generator
 from functools import partial
 
@@ -27,6 +32,8 @@ def pytest_runtest_call() -> Generator[None]:
     _attempts = []
     try:
         with pytest.MonkeyPatch.context() as patch:
+            # The product pauses between retries and between writes.
+            patch.setattr(time, "sleep", lambda _seconds: os.sched_yield())
             # gRPC opens its sockets in native code, which raises no audit event.
             for module in (grpc, grpc.aio):
                 for name in ("server", "secure_channel", "insecure_channel"):

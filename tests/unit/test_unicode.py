@@ -154,6 +154,7 @@ def test_tables_never_change():
 
 
 @same_unicode
+@pytest.mark.extended
 def test_every_character_is_treated_as_in_python_3_11():
     characters = "".join(map(chr, range(sys.maxunicode + 1)))
     assert unicode.fold_case(characters) == characters.casefold()

@@ -10,8 +10,6 @@ runs:
     - uses: actions/setup-python@v6
       with:
         python-version: ${{ inputs.python }}
-        cache: pip
-        cache-dependency-path: requirements.lock
     - uses: Swatinem/rust-cache@v2
       with:
         workspaces: core/native

@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import audit_pb2 as quiesce_dot_v1_dot_audit__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AuditStub:
+class AuditStub(object):
     """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
     by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -43,7 +43,7 @@ class AuditStub:
                 _registered_method=True)
 
 
-class AuditServicer:
+class AuditServicer(object):
     """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
     by every node. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -72,7 +72,7 @@ def add_AuditServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Audit:
+class Audit(object):
     """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered
     by every node. Responses are limited to 4 MiB, unless the request allows more.
     """

@@ -7,7 +7,7 @@ from quiesce.v1 import backup_job_pb2 as quiesce_dot_v1_dot_backup__job__pb2
 from quiesce.v1 import backups_pb2 as quiesce_dot_v1_dot_backups__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -27,7 +27,7 @@ if _version_not_supported:
     )
 
 
-class BackupsStub:
+class BackupsStub(object):
     """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
     See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
@@ -52,7 +52,7 @@ class BackupsStub:
                 _registered_method=True)
 
 
-class BackupsServicer:
+class BackupsServicer(object):
     """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
     See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and
@@ -94,7 +94,7 @@ def add_BackupsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Backups:
+class Backups(object):
     """Starts backups. Offered by every coordinator. Responses are limited to 4 MiB.
 
     See `Records` for the error format. If a call fails without an ErrorInfo, it is safe to retry read-only calls, and

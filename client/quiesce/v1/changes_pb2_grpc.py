@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ChangesStub:
+class ChangesStub(object):
     """Streams the change log, which records what each committed command changed. The change log is disabled until a
     policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
     more.
@@ -44,7 +44,7 @@ class ChangesStub:
                 _registered_method=True)
 
 
-class ChangesServicer:
+class ChangesServicer(object):
     """Streams the change log, which records what each committed command changed. The change log is disabled until a
     policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
     more.
@@ -80,7 +80,7 @@ def add_ChangesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Changes:
+class Changes(object):
     """Streams the change log, which records what each committed command changed. The change log is disabled until a
     policy enables continuous backup. Offered by every node. Responses are limited to 4 MiB, unless the request allows
     more.

@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import conditions_pb2 as quiesce_dot_v1_dot_conditions__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ConditionsStub:
+class ConditionsStub(object):
     """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
     coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -43,7 +43,7 @@ class ConditionsStub:
                 _registered_method=True)
 
 
-class ConditionsServicer:
+class ConditionsServicer(object):
     """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
     coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -72,7 +72,7 @@ def add_ConditionsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Conditions:
+class Conditions(object):
     """Reports conditions: problems with the cluster or its backups that need an operator's attention. Offered by every
     coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more.
     """

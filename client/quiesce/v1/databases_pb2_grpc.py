@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import databases_pb2 as quiesce_dot_v1_dot_databases__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class DatabasesStub:
+class DatabasesStub(object):
     """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
     Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
@@ -71,7 +71,7 @@ class DatabasesStub:
                 _registered_method=True)
 
 
-class DatabasesServicer:
+class DatabasesServicer(object):
     """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
     Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
@@ -164,7 +164,7 @@ def add_DatabasesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Databases:
+class Databases(object):
     """Manages databases and their schemas. Offered by every node that is not drained. Only the leader accepts changes.
     Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 

@@ -6,7 +6,7 @@ import warnings
 from quiesce.v1 import drills_pb2 as quiesce_dot_v1_dot_drills__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class DrillsStub:
+class DrillsStub(object):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
     every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -44,7 +44,7 @@ class DrillsStub:
                 _registered_method=True)
 
 
-class DrillsServicer:
+class DrillsServicer(object):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
     every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -73,7 +73,7 @@ def add_DrillsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Drills:
+class Drills(object):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
     every coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class JobsStub:
+class JobsStub(object):
     """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
     are limited to 4 MiB, unless the request allows more. All calls are safe to retry.
 
@@ -65,7 +65,7 @@ class JobsStub:
                 _registered_method=True)
 
 
-class JobsServicer:
+class JobsServicer(object):
     """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
     are limited to 4 MiB, unless the request allows more. All calls are safe to retry.
 
@@ -142,7 +142,7 @@ def add_JobsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Jobs:
+class Jobs(object):
     """Monitors and cancels jobs: backups, recoveries, undos and restore drills. Offered by every coordinator. Responses
     are limited to 4 MiB, unless the request allows more. All calls are safe to retry.
 

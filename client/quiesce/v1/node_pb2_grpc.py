@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class NodeStub:
+class NodeStub(object):
     """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
     "Leader only". Responses are limited to 4 MiB.
 
@@ -116,7 +116,7 @@ class NodeStub:
                 _registered_method=True)
 
 
-class NodeServicer:
+class NodeServicer(object):
     """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
     "Leader only". Responses are limited to 4 MiB.
 
@@ -322,7 +322,7 @@ def add_NodeServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Node:
+class Node(object):
     """Node status and cluster membership. Offered by every node, even while it is drained, except for the methods marked
     "Leader only". Responses are limited to 4 MiB.
 

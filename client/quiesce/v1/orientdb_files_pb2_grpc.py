@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import orientdb_files_pb2 as quiesce_dot_v1_dot_orientdb__files__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class OrientDbFilesStub:
+class OrientDbFilesStub(object):
     """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
     every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
     Responses are limited to 4 MiB.
@@ -49,7 +49,7 @@ class OrientDbFilesStub:
                 _registered_method=True)
 
 
-class OrientDbFilesServicer:
+class OrientDbFilesServicer(object):
     """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
     every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
     Responses are limited to 4 MiB.
@@ -94,7 +94,7 @@ def add_OrientDbFilesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class OrientDbFiles:
+class OrientDbFiles(object):
     """Imports and exports files in OrientDB's format. Files are streamed, so no shared file system is needed. Offered by
     every coordinator, not just the leader. If the caller disconnects, the operation is cancelled and cleaned up.
     Responses are limited to 4 MiB.

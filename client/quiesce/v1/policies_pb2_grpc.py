@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import policies_pb2 as quiesce_dot_v1_dot_policies__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PoliciesStub:
+class PoliciesStub(object):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
     backups. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -73,7 +73,7 @@ class PoliciesStub:
                 _registered_method=True)
 
 
-class PoliciesServicer:
+class PoliciesServicer(object):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
     backups. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -175,7 +175,7 @@ def add_PoliciesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Policies:
+class Policies(object):
     """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the
     backups. Responses are limited to 4 MiB, unless the request allows more.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import query_pb2 as quiesce_dot_v1_dot_query__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class QueryStub:
+class QueryStub(object):
     """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
     Responses are limited to 4 MiB, unless the request allows more.
 
@@ -51,7 +51,7 @@ class QueryStub:
                 _registered_method=True)
 
 
-class QueryServicer:
+class QueryServicer(object):
     """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
     Responses are limited to 4 MiB, unless the request allows more.
 
@@ -97,7 +97,7 @@ def add_QueryServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Query:
+class Query(object):
     """Runs OrientDB SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call runs with the rights of its token.
     Responses are limited to 4 MiB, unless the request allows more.
 

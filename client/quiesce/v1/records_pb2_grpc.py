@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import records_pb2 as quiesce_dot_v1_dot_records__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RecordsStub:
+class RecordsStub(object):
     """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
     Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
@@ -96,7 +96,7 @@ class RecordsStub:
                 _registered_method=True)
 
 
-class RecordsServicer:
+class RecordsServicer(object):
     """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
     Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 
@@ -241,7 +241,7 @@ def add_RecordsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Records:
+class Records(object):
     """Reads and writes records. Offered by every node that is not drained. Only the leader accepts Write and OpenSession.
     Other nodes reject them with NOT_LEADER, and return the leader's address in `leader_address`.
 

@@ -7,7 +7,7 @@ from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 from quiesce.v1 import recoveries_pb2 as quiesce_dot_v1_dot_recoveries__pb2
 from quiesce.v1 import recovery_job_pb2 as quiesce_dot_v1_dot_recovery__job__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -27,7 +27,7 @@ if _version_not_supported:
     )
 
 
-class RecoveriesStub:
+class RecoveriesStub(object):
     """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
     coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -50,7 +50,7 @@ class RecoveriesStub:
                 _registered_method=True)
 
 
-class RecoveriesServicer:
+class RecoveriesServicer(object):
     """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
     coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -104,7 +104,7 @@ def add_RecoveriesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Recoveries:
+class Recoveries(object):
     """Recovers all or part of a database from a backup into the running cluster, or undoes statements. Offered by every
     coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """

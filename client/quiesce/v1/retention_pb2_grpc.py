@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import retention_pb2 as quiesce_dot_v1_dot_retention__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RetentionStub:
+class RetentionStub(object):
     """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
     coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -53,7 +53,7 @@ class RetentionStub:
                 _registered_method=True)
 
 
-class RetentionServicer:
+class RetentionServicer(object):
     """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
     coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -106,7 +106,7 @@ def add_RetentionServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Retention:
+class Retention(object):
     """Applies a policy's `RetentionRules` to decide which snapshots to keep, and deletes the rest. Offered by every
     coordinator. Responses are limited to 4 MiB, unless the request allows more.
     """

@@ -6,7 +6,7 @@ import warnings
 from quiesce.v1 import history_pb2 as quiesce_dot_v1_dot_history__pb2
 from quiesce.v1 import snapshot_records_pb2 as quiesce_dot_v1_dot_snapshot__records__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class SnapshotRecordsStub:
+class SnapshotRecordsStub(object):
     """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
     coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
     enough.
@@ -89,7 +89,7 @@ class SnapshotRecordsStub:
                 _registered_method=True)
 
 
-class SnapshotRecordsServicer:
+class SnapshotRecordsServicer(object):
     """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
     coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
     enough.
@@ -216,7 +216,7 @@ def add_SnapshotRecordsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class SnapshotRecords:
+class SnapshotRecords(object):
     """Reads records from snapshots, for callers that do not have the repository credentials. Offered by every
     coordinator, not just the leader. Responses are limited to 4 MiB, unless the request allows more. 24 MiB is always
     enough.

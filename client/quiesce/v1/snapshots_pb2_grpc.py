@@ -6,7 +6,7 @@ import warnings
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 from quiesce.v1 import snapshots_pb2 as quiesce_dot_v1_dot_snapshots__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class SnapshotsStub:
+class SnapshotsStub(object):
     """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
     Backups.Create.
 
@@ -111,7 +111,7 @@ class SnapshotsStub:
                 _registered_method=True)
 
 
-class SnapshotsServicer:
+class SnapshotsServicer(object):
     """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
     Backups.Create.
 
@@ -295,7 +295,7 @@ def add_SnapshotsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Snapshots:
+class Snapshots(object):
     """Lists, verifies, restores and deletes snapshots. Offered by every coordinator. To take a snapshot, call
     Backups.Create.
 

@@ -6,7 +6,7 @@ import warnings
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 from quiesce.v1 import standby_pb2 as quiesce_dot_v1_dot_standby__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class StandbyStub:
+class StandbyStub(object):
     """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
     just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
@@ -59,7 +59,7 @@ class StandbyStub:
                 _registered_method=True)
 
 
-class StandbyServicer:
+class StandbyServicer(object):
     """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
     just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """
@@ -126,7 +126,7 @@ def add_StandbyServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Standby:
+class Standby(object):
     """Switchover and failover from a primary to its standby: see docs/guide/standby.md. Offered by every coordinator, not
     just the leader. All calls are safe to retry after any failure. Responses are limited to 4 MiB.
     """

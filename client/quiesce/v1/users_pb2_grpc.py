@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.v1 import users_pb2 as quiesce_dot_v1_dot_users__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class UsersStub:
+class UsersStub(object):
     """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
@@ -86,7 +86,7 @@ class UsersStub:
                 _registered_method=True)
 
 
-class UsersServicer:
+class UsersServicer(object):
     """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 
@@ -213,7 +213,7 @@ def add_UsersServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Users:
+class Users(object):
     """Manages users and their tokens. Offered by every node, but all methods except WhoAmI must be sent to the leader.
     Responses are limited to 4 MiB, unless the request allows more.
 

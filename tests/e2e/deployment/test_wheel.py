@@ -1,14 +1,17 @@
-"""The wheels of `make wheel` work without the source tree, and the client's wheel works alone. This needs PyPI."""
+"""The wheels of `make wheel` work without the source tree, and the client's wheel works alone.
+
+The servers run with the minimum versions of their dependencies, and the client with the latest. This needs PyPI.
+"""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
-import sysconfig
 import venv
 from collections.abc import Iterator
 from dataclasses import dataclass
+from importlib.metadata import distributions, version
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -44,18 +47,22 @@ def wheels() -> dict[str, Path]:
     return {wheel.name.partition("-")[0]: wheel for wheel in (ROOT / "dist").glob("*.whl")}
 
 
-def create_environment(directory: Path, *pip_arguments: str | Path) -> Path:
-    """Create an environment without pip, install into it, and return the directory of its packages."""
+def read_requirements(wheel: Path) -> list[str]:
+    [metadata] = distributions(path=[str(wheel)])
+    return metadata.requires or []
+
+
+def create_environment(directory: Path, *arguments: str | Path) -> None:
+    """Create an environment without pip, and install into it."""
     venv.create(directory, symlinks=True)
-    pip = [sys.executable, "-m", "pip", "--python", str(directory / "bin" / "python")]
-    subprocess.run([*pip, "install", "--quiet", *pip_arguments], check=True)
-    return Path(sysconfig.get_path("purelib", vars={"base": str(directory)}))
+    install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:"]
+    subprocess.run([*install, "--python", directory, *arguments], cwd=directory, check=True)
 
 
 @pytest.fixture(scope="module")
 def client_environment(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("client")
-    create_environment(directory, "--only-binary", ":all:", wheels["quiesce"])
+    create_environment(directory, "--compile-bytecode", wheels["quiesce"])
     return directory
 
 
@@ -85,10 +92,9 @@ class Installation:
 @pytest.fixture(scope="module")
 def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
     cluster = Installation(tmp_path_factory.mktemp("server"), free_port_range(4))
-    packages = create_environment(cluster.directory / "venv", "--no-deps", *wheels.values())
-    # Reuse the test environment's dependencies. Python does not process the .pth files in a directory that is added
-    # this way, so the source tree stays off the path.
-    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    # uv chooses the lowest allowed version only for the requirements that are named on its command line.
+    requirements = [requirement for wheel in wheels.values() for requirement in read_requirements(wheel)]
+    create_environment(cluster.directory / "venv", "--resolution", "lowest-direct", *wheels.values(), *requirements)
     # A user's files in the current directory must not hide our packages from child processes.
     for name in ("nodes", "coordinator", *WHEEL_PACKAGES["quiesce_server"]):
         (cluster.directory / f"{name}.py").write_text("raise SystemExit('the wrong module')")
@@ -116,6 +122,11 @@ def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag:
     paths = {path for path in ZipFile(wheels[name]).namelist() if ".dist-info/" not in path}
     assert tag in wheels[name].name
     assert paths - {"quiesce_core/_native.abi3.so"} == {source.partition("/")[2] for source in sources}
+
+
+def test_published_wheel_pins_our_distributions_instead_of_naming_their_paths(wheels: dict[str, Path]) -> None:
+    requirements = {text for text in read_requirements(wheels["quiesce_server"]) if text.startswith("quiesce")}
+    assert requirements == {f"{name}=={version('quiesce')}" for name in ("quiesce", "quiesce-core")}
 
 
 def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:

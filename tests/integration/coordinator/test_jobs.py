@@ -34,6 +34,8 @@ from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.extended
+
 VIRTUAL_TIME = True
 every_kind = pytest.mark.parametrize("kind", ["backup", "recovery", "undo", "drill"])
 

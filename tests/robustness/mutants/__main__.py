@@ -142,7 +142,8 @@ def _run(kill: str, tree: Path) -> _Run:
     """Run `python -m KILL` in a copy of the project, with the code of the copy."""
     module, *arguments = shlex.split(kill)
     if module == "pytest":
-        arguments = ["-x", "--no-header", "-p", "no:cacheprovider", *arguments]
+        # Only the tests that CI runs may kill a mutant.
+        arguments = ["-m", "not long", "-x", "--no-header", "-p", "no:cacheprovider", *arguments]
     # The copy comes before the installed package, which is the original.
     import_path = os.pathsep.join(str(tree / folder) for folder in (".", *PACKAGE_FOLDERS.values()))
     environment = {**os.environ, "PYTHONPATH": import_path, "CI": "true"}

@@ -65,7 +65,7 @@ LOCAL_STORAGE_KINDS = [
     params=[
         "directory",
         build_long_param("bucket"),
-        pytest.param("encrypted bucket", marks=pytest.mark.xdist_group("s3")),
+        pytest.param("encrypted bucket", marks=[pytest.mark.xdist_group("s3"), pytest.mark.extended]),
     ]
 )
 def storage_kind(request: pytest.FixtureRequest) -> str:
@@ -145,7 +145,11 @@ def google(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GoogleServer]:
 
 
 # The names of the three fixtures above.
-PROVIDERS = [pytest.param(name, marks=pytest.mark.xdist_group("s3")) for name in ("s3", "azure", "google")]
+PROVIDERS = [
+    pytest.param("s3", marks=pytest.mark.xdist_group("s3")),
+    pytest.param("azure", marks=[pytest.mark.xdist_group("s3"), pytest.mark.extended]),
+    pytest.param("google", marks=[pytest.mark.xdist_group("s3"), pytest.mark.extended]),
+]
 
 
 @pytest.fixture(params=PROVIDERS)

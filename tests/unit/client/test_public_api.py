@@ -87,6 +87,7 @@ def read_as_editor(expression: str) -> Any:
     return jedi.Script(source, project=jedi.Project(ROOT), environment=jedi.InterpreterEnvironment())
 
 
+@pytest.mark.extended
 def test_dir_and_editors_show_the_public_names() -> None:
     assert dir(quiesce) == sorted(quiesce.__all__)
     offered = {completion.name for completion in read_as_editor("quiesce.").complete()}
@@ -105,6 +106,7 @@ def test_dir_and_editors_show_the_public_names() -> None:
         ("Coordinator('db').backups.create().wait", "JobHandle.wait"),
     ],
 )
+@pytest.mark.extended
 def test_editors_show_the_signatures_and_docstrings_of_blocking_methods(expression: str, name: str) -> None:
     [shown] = read_as_editor(f"quiesce.{expression}(").get_signatures()
     assert ["self", *(parameter.name for parameter in shown.params)] == [*inspect.signature(FUNCTIONS[name]).parameters]

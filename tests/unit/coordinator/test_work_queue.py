@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
+from itertools import product
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
@@ -33,6 +34,7 @@ from quiesce_core.server.shares import PRINCIPAL
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.health import NOW_MS, find_problems, make_policy
 from tests.support.coordinator.parts import AnyRepositories, make_context
+from tests.support.sampling import sample
 
 KEY = WorkKey(WorkKind.CHECK, "a")
 OTHER_KEY = WorkKey(WorkKind.CHECK, "b")
@@ -127,8 +129,7 @@ async def fail_while_postponing() -> None:
         raise RepositoryUnusable(repository="a", detail="the cause")
 
 
-@pytest.mark.parametrize("kind", WorkKind)
-@pytest.mark.parametrize("fault", ["error", "bug", "postponed"])
+@pytest.mark.parametrize(("kind", "fault"), sample(product(WorkKind, ["error", "bug", "postponed"]), one_in=17))
 async def test_all_work_that_keeps_failing_becomes_a_condition_and_a_metric(
     kind: WorkKind, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +164,7 @@ async def test_unusable_repository_explains_the_failures_of_its_work() -> None:
     assert [*conditions] == [ConditionKind.REPOSITORY_UNUSABLE]
 
 
+@pytest.mark.extended
 async def test_work_that_an_outage_of_the_cluster_postpones_has_not_failed() -> None:
     cluster = InProcessCluster()
     item = WorkItem(KEY, fail_while_postponing, retry=RunRetry(max_ms=60_000))

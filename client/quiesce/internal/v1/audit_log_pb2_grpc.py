@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.internal.v1 import audit_log_pb2 as quiesce_dot_internal_dot_v1_dot_audit__log__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AuditLogStub:
+class AuditLogStub(object):
     """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB.
     """
 
@@ -42,7 +42,7 @@ class AuditLogStub:
                 _registered_method=True)
 
 
-class AuditLogServicer:
+class AuditLogServicer(object):
     """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB.
     """
 
@@ -69,7 +69,7 @@ def add_AuditLogServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AuditLog:
+class AuditLog(object):
     """Collects the audit entries of all daemons. Offered by every node. Responses are limited to 4 MiB.
     """
 

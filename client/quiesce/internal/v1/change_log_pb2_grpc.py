@@ -6,7 +6,7 @@ import warnings
 from quiesce.internal.v1 import change_log_pb2 as quiesce_dot_internal_dot_v1_dot_change__log__pb2
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class ChangeLogStub:
+class ChangeLogStub(object):
     """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
     limited to 4 MiB, unless the request allows more.
     """
@@ -84,7 +84,7 @@ class ChangeLogStub:
                 _registered_method=True)
 
 
-class ChangeLogServicer:
+class ChangeLogServicer(object):
     """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
     limited to 4 MiB, unless the request allows more.
     """
@@ -213,7 +213,7 @@ def add_ChangeLogServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ChangeLog:
+class ChangeLog(object):
     """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
     limited to 4 MiB, unless the request allows more.
     """

@@ -6,7 +6,7 @@ import warnings
 from quiesce.internal.v1 import checkpoints_pb2 as quiesce_dot_internal_dot_v1_dot_checkpoints__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class CheckpointsStub:
+class CheckpointsStub(object):
     """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
     Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -74,7 +74,7 @@ class CheckpointsStub:
                 _registered_method=True)
 
 
-class CheckpointsServicer:
+class CheckpointsServicer(object):
     """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
     Responses are limited to 4 MiB, unless the request allows more.
     """
@@ -179,7 +179,7 @@ def add_CheckpointsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Checkpoints:
+class Checkpoints(object):
     """The backup steps that run on nodes: see docs/how-backups-work.md. Offered by every node, even while it is drained.
     Responses are limited to 4 MiB, unless the request allows more.
     """

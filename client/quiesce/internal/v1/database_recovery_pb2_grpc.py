@@ -5,7 +5,7 @@ import warnings
 
 from quiesce.internal.v1 import database_recovery_pb2 as quiesce_dot_internal_dot_v1_dot_database__recovery__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class DatabaseRecoveryStub:
+class DatabaseRecoveryStub(object):
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
     Responses are limited to 4 MiB.
     """
@@ -48,7 +48,7 @@ class DatabaseRecoveryStub:
                 _registered_method=True)
 
 
-class DatabaseRecoveryServicer:
+class DatabaseRecoveryServicer(object):
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
     Responses are limited to 4 MiB.
     """
@@ -88,7 +88,7 @@ def add_DatabaseRecoveryServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DatabaseRecovery:
+class DatabaseRecovery(object):
     """The last steps in the recovery of a whole database. Offered by every node, but only the leader accepts the calls.
     Responses are limited to 4 MiB.
     """

@@ -6,7 +6,7 @@ import warnings
 from quiesce.internal.v1 import node_restore_pb2 as quiesce_dot_internal_dot_v1_dot_node__restore__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class NodeRestoreStub:
+class NodeRestoreStub(object):
     """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB.
     """
 
@@ -48,7 +48,7 @@ class NodeRestoreStub:
                 _registered_method=True)
 
 
-class NodeRestoreServicer:
+class NodeRestoreServicer(object):
     """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB.
     """
 
@@ -89,7 +89,7 @@ def add_NodeRestoreServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class NodeRestore:
+class NodeRestore(object):
     """The steps of Snapshots.Restore on one node. Offered by every node. Responses are limited to 4 MiB.
     """
 

@@ -15,6 +15,7 @@ from tests.support.sampling import EXHAUSTIVE
 from tests.support.tools.asgi import LOGGED_IN, send_request
 
 
+@pytest.mark.extended
 async def test_no_request_causes_a_traceback(client: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
     server = WebServer(client, "", "localhost:2480")
     loop = asyncio.get_running_loop()

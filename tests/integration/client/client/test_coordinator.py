@@ -42,6 +42,7 @@ async def test_read_timeout_is_not_an_unknown_outcome() -> None:
 
 
 @pytest.mark.parametrize("hanging_count", [1, 2])
+@pytest.mark.extended
 async def test_read_fails_over_after_a_timeout_longer_than_the_failover_period(
     monkeypatch: pytest.MonkeyPatch, hanging_count: int
 ) -> None:

@@ -26,6 +26,7 @@ from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.writes import changes
 from tests.support.cleanup import call_after_test
 from tests.support.cluster.database import NAME, SqlDatabase
+from tests.support.sampling import sample
 
 ADA, BOB, CY = (RID(6, position) for position in range(3))
 EDGE = RID(7, 0)
@@ -234,7 +235,7 @@ def test_only_explicit_statements_break_the_graph(graph: SqlDatabase) -> None:
     assert graph.run(f"delete vertex {BOB}") == 1
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(2), one_in=2))
 def test_transaction_reads_and_commits_what_the_node_would_write(seed: int) -> None:
     random = Random(seed)
     inside = create_graph()

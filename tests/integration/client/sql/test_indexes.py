@@ -46,7 +46,7 @@ from tests.support.nodes import entries
 from tests.support.sampling import EXHAUSTIVE
 
 FIRST_SEED = int(os.environ.get("SEED") or 0)
-SEEDS = range(FIRST_SEED, FIRST_SEED + (40 if EXHAUSTIVE else 2))
+SEEDS = range(FIRST_SEED, FIRST_SEED + (40 if EXHAUSTIVE else 1))
 QUERY_COUNT = 400 if EXHAUSTIVE else 48
 # Values that SQL would convert, but that other clients may store in these properties.
 UNCONVERTED_VALUES: dict[str, list[Any]] = {

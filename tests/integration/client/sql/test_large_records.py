@@ -47,6 +47,7 @@ def graph(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
     return database
 
 
+@pytest.mark.extended
 def test_queries(graph: SqlDatabase) -> None:
     with closing(StagedTransaction(graph)) as transaction:
         run_command(transaction, parse_statement("UPDATE #6:5 SET m = 1"))
@@ -86,6 +87,7 @@ def test_decoded_record_does_not_also_keep_its_body() -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.extended
 def test_changes(graph: SqlDatabase) -> None:
     with closing(StagedTransaction(graph)) as transaction, pytest.raises(BatchTooLarge):
         run_command(transaction, parse_statement("CREATE EDGE Has FROM #7:0 TO (SELECT FROM P)"))

@@ -21,7 +21,7 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import POLICY, AnyRepositories, LeadingJobs
 from tests.support.repository.timeouts import set_store_timeouts
 
-pytestmark = pytest.mark.xdist_group("s3")
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3")]
 STEP_MS = 5_000
 TIMEOUTS = replace(POLICY, lease_ms=30_000, check_ms=STEP_MS, stall_ms=STEP_MS, settle_ms=STEP_MS)
 

@@ -28,6 +28,8 @@ from tests.support.cluster.faults import hang
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository
 from tests.support.virtual_time import ThreadGate
 
+pytestmark = pytest.mark.extended
+
 VIRTUAL_TIME = True
 
 

@@ -23,7 +23,7 @@ VIRTUAL_TIME = True
 TIMEOUTS = replace(POLICY, check_ms=2_000, stall_ms=2_000, attempts=1)
 STEP_S = 8
 
-pytestmark = pytest.mark.parametrize("makes_progress", [True, False])
+pytestmark = [pytest.mark.extended, pytest.mark.parametrize("makes_progress", [True, False])]
 
 
 async def run_backup(cluster: BackupCluster, directory: Path) -> Job:

@@ -22,6 +22,8 @@ from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
+pytestmark = pytest.mark.extended
+
 STEP_MS = 5_000
 TOO_OLD = Condition(ConditionKind.SNAPSHOT_TOO_OLD, "nightly", Severity.ERROR, "It is old.", "Run it.", "quiesce x")
 DISK_LOW = Condition(ConditionKind.DISK_LOW, "2", Severity.WARNING, "The disk is low.", "Enlarge it.")

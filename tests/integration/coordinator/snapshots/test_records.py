@@ -49,7 +49,7 @@ from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_
 from tests.support.repository.archived import ArchivedReplica
 from tests.support.repository.stores import HangingMount
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 Result = TypeVar("Result")
 NO_CONTEXT: Any = None
 

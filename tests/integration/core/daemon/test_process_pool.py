@@ -20,7 +20,7 @@ from quiesce.errors import DamagedStore
 from quiesce_core.daemon.process_pool import PoolProcessFailed, ProcessPool
 from tests.support.children import is_dead
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")]
 
 
 def test_tasks_and_results_may_be_larger_than_the_socket() -> None:

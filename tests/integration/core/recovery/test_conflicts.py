@@ -23,6 +23,8 @@ from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
 from tests.support.errors import raises_error
 from tests.support.nodes.changes import set_change_log, trim
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 RULES = ["fail", "skip", "overwrite"]
 

@@ -25,6 +25,8 @@ from tests.support.nodes.changes import read_changes
 from tests.support.nodes.standby import StandbyReplica
 from tests.support.repository.archived import ArchivedReplica
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 
 

@@ -28,6 +28,8 @@ from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
 from tests.support.repository.manifests import OLD_SOURCE
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:

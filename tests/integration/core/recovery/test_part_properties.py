@@ -25,7 +25,7 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from tests.support.core.site import Site, count_links, is_bag, limit_writes
 from tests.support.sampling import EXHAUSTIVE, examples
 
-pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)]
 
 Records = dict[RID, RawRecord]
 SCHEMA = (

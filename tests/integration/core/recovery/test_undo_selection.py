@@ -15,6 +15,8 @@ from tests.support.core.site import ADA, BOB, CY, NAME, limit_writes
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 
 

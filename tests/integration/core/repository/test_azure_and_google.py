@@ -28,7 +28,7 @@ from quiesce_core.repository.storage.protection import Protection
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 
-pytestmark = [pytest.mark.xdist_group("s3"), pytest.mark.usefixtures("fast_retries")]
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3"), pytest.mark.usefixtures("fast_retries")]
 
 CLOSED = "http://127.0.0.1:1"
 APPLICATION = {"AZURE_CLIENT_ID": "client", "AZURE_TENANT_ID": "tenant"}

@@ -28,7 +28,7 @@ from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, read_live_records, read_snapshot_records
 from tests.support.repository.verification import verify_snapshot
 
-pytestmark = pytest.mark.xdist_group("s3")
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3")]
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from quiesce_core.repository.repository import open_store
 from quiesce_core.repository.storage import bucket_settings
 from tests.support.repository.timeouts import set_store_timeouts
 
-pytestmark = pytest.mark.xdist_group("s3")
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3")]
 
 CLOSED = "http://127.0.0.1:1"
 KEYS = f"aws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n"

@@ -23,7 +23,7 @@ from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 
-pytestmark = [pytest.mark.usefixtures("no_power_is_lost"), pytest.mark.xdist_group("s3")]
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_power_is_lost"), pytest.mark.xdist_group("s3")]
 
 
 @pytest.fixture

@@ -156,7 +156,7 @@ def packed(raw: bytes) -> bytes:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda _: packed(bytes(MAX_TABLE_BYTES + 1)),
+        pytest.param(lambda _: packed(bytes(MAX_TABLE_BYTES + 1)), marks=pytest.mark.extended),
         lambda _: packed(b"\x91" * 100_000),
         lambda _: packed(b"\x93\x90\x90\xdd\xff\xff\xff\xff"),
         lambda good: table_of(good, cluster=1 << 40),

@@ -43,7 +43,7 @@ from tests.support.repository.contents import overwrite_object
 from tests.support.repository.locked import back_up, capture_time_between_changes
 from tests.support.repository.verification import verify_snapshot
 
-pytestmark = pytest.mark.xdist_group("s3")
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3")]
 
 DAY_MS = 24 * 3_600_000
 DAYS = 30

@@ -22,7 +22,7 @@ from quiesce_core.repository.storage.sas_token import SAS_FILE_VARIABLE, parse_s
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 
-pytestmark = pytest.mark.xdist_group("s3")
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3")]
 FOREIGN_KEYS = ["packs//x", "snapshots//x", "packs/ab/../x", "tables/./x", "changes//x", "/x", "writers/\x01x"]
 FOLDER_MARKERS = ["", "packs/", "snapshots/lost.manifest/", "garbage/000000000099.json/"]
 

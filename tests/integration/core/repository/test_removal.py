@@ -249,6 +249,7 @@ def collector(world: World) -> Actor:
 
 
 @RACES
+@pytest.mark.extended
 def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> None:
     """The publisher's lease expired, its base snapshot was removed, and the base's packs are due for deletion."""
 
@@ -277,6 +278,7 @@ def writer(world: World) -> Actor:
 
 
 @RACES
+@pytest.mark.extended
 def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None:
     for before in range(0, 40, 16 if is_slow(make_address) else 1):
         world = World(make_address(), seed=7)
@@ -297,6 +299,7 @@ def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None
 
 
 @RACES
+@pytest.mark.extended
 def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make_snapshot(world)
@@ -306,6 +309,7 @@ def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
 
 
 @RACES
+@pytest.mark.extended
 def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make_snapshot(world)
@@ -317,6 +321,7 @@ def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
 
 
 @RACES
+@pytest.mark.extended
 def test_race_of_two_collectors(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make_snapshot(world)
@@ -328,6 +333,7 @@ def test_race_of_two_collectors(make_address: Addresses) -> None:
 
 
 @RACES
+@pytest.mark.extended
 def test_paused_collector_resumes_after_its_garbage_is_rewritten(make_address: Addresses) -> None:
     """Meanwhile, another collector deleted the garbage, and a writer uploads the same content again."""
 
@@ -359,6 +365,7 @@ def remover(snapshot_id: str) -> Start:
 
 
 @RACES
+@pytest.mark.extended
 def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make_snapshot(world, 2)
@@ -377,6 +384,7 @@ def test_race_of_pin_with_removal(make_address: Addresses) -> None:
 
 
 @RACES
+@pytest.mark.extended
 def test_race_of_restore_with_removal(make_address: Addresses) -> None:
     def reader(world: World) -> Actor:
         world.reader(0)

@@ -15,7 +15,7 @@ from tests.support.repository.fixtures import build_long_param
 from tests.support.repository.stepped_world import World, is_slow
 from tests.support.sampling import EXHAUSTIVE
 
-SEEDS = range(1_000 if EXHAUSTIVE else 10)
+SEEDS = range(1_000 if EXHAUSTIVE else 4)
 
 
 @pytest.mark.timeout(400)

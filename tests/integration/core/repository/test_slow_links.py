@@ -26,7 +26,7 @@ from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS, get_link
 from tests.support.repository.timeouts import set_store_timeouts
 
-pytestmark = [pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]
 
 SILENCE_S = 1.0
 DATA = os.urandom(400_000)

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import pytest
+
 from quiesce import reasons
 from quiesce.client.results import Scan
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
@@ -138,6 +140,7 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
     return [entries.write(rng.choice(operations))]
 
 
+@pytest.mark.extended
 def test_guide_example_keeps_an_accurate_copy(tmp_path: Path) -> None:
     follow = load_watch_example()
     rng = random.Random(1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dev.harness.waiting import until
 from quiesce.limits import MEBIBYTE
 from quiesce.records import create_blob
 from quiesce.v1.databases_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
@@ -58,8 +60,19 @@ class Node:
     def has_junk(self) -> bool:
         """Run the compactor once. Return whether the files still contain the dropped data."""
         self.compactor.reclaim_space()
-        paths = [*self.data.path.rglob("*.sst"), *self.data.store.rglob("*.log")]
-        return sum(path.stat().st_size for path in paths) > MEBIBYTE
+        return self._measure_files() > MEBIBYTE
+
+    def check_junk_is_freed(self) -> None:
+        """Run the compactor once, and wait for RocksDB, which deletes the obsolete files in a background thread."""
+        self.compactor.reclaim_space()
+        until(lambda: self._measure_files() <= MEBIBYTE, what="the dropped data is deleted")
+
+    def _measure_files(self) -> int:
+        total_bytes = 0
+        for path in [*self.data.path.rglob("*.sst"), *self.data.store.rglob("*.log")]:
+            with contextlib.suppress(FileNotFoundError):
+                total_bytes += path.stat().st_size
+        return total_bytes
 
 
 @pytest.fixture
@@ -81,7 +94,7 @@ def test_drop_frees_space_without_further_writes(node: Node, drop: Any, restart:
         node.start()
     # Closing a view leaves spare iterators behind, which must not pin the dropped data.
     node.store.open_view().close()
-    assert not node.has_junk()
+    node.check_junk_is_freed()
     assert node.compactor.dropped_bytes == 0
 
 
@@ -97,7 +110,7 @@ def test_trim_frees_the_space_of_changes(node: Node, restart: bool, turn_off: bo
     if restart:
         node.replica.reopen()
         node.start()
-    assert not node.has_junk()
+    node.check_junk_is_freed()
     assert node.compactor.dropped_bytes == 0
 
 
@@ -111,7 +124,7 @@ def test_view_that_pins_dropped_data_is_reported(node: Node) -> None:
         # The table of 3 MiB ends with a write stamp, outside the dropped range. So the estimate counts half of it.
         assert (holder.name, holder.bytes // MEBIBYTE) == ("10.0.0.5:4711", 1)
         assert sum(map(len, scan_cluster(view, "junk", 20))) == 30
-    assert not node.has_junk()
+    node.check_junk_is_freed()
     assert not node.compactor.find_holding_reads()
 
 
@@ -124,7 +137,7 @@ def test_checkpoint_that_pins_dropped_data_is_reported(node: Node) -> None:
     [holder] = node.compactor.find_holding_checkpoints().values()
     assert (holder.kind, holder.name, holder.bytes // MEBIBYTE) == (SpaceHolder.KIND_BACKUP, "7", 3)
     node.data.remove_checkpoint(7)
-    assert not node.has_junk()
+    node.check_junk_is_freed()
     assert not node.compactor.find_holding_checkpoints()
 
 
@@ -154,7 +167,7 @@ def test_failed_compaction_is_repeated(node: Node) -> None:
         patch.setattr(node.store.engine, "compact_range", lambda _: None)
         assert node.has_junk()
     assert node.compactor.dropped_bytes > MEBIBYTE
-    assert not node.has_junk()
+    node.check_junk_is_freed()
 
 
 def test_ballast_is_released_to_compact_dropped_data(node: Node) -> None:
@@ -166,7 +179,7 @@ def test_ballast_is_released_to_compact_dropped_data(node: Node) -> None:
     node.set_free_bytes(node.watermark.floor)
     assert not node.data.ballast.exists()
     node.set_free_bytes(RESERVE // 2)
-    assert not node.has_junk()
+    node.check_junk_is_freed()
     node.set_free_bytes(RESERVE)
     assert not node.data.ballast.exists()
     # 4096 is the size of the ballast.

@@ -26,6 +26,8 @@ from tests.support.nodes.entries import (
     new_index,
 )
 
+pytestmark = pytest.mark.extended
+
 
 class Leader(Replica):
     """A fake consensus and proposer. `fault` is called for each step with entries, before it is applied."""

@@ -36,6 +36,8 @@ from tests.support.nodes.accounts import (
 )
 from tests.support.repository.archived import ArchivedReplica
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 

@@ -32,6 +32,8 @@ from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, 
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state
 from tests.support.nodes.entries import dump_store
 
+pytestmark = pytest.mark.disk
+
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> KilledNode:
@@ -342,6 +344,7 @@ def test_bit_flips_in_log(killed: KilledNode, tmp_path: Path) -> None:
             flip_bit(path, bit)
 
 
+@pytest.mark.extended
 def test_bit_flips_in_tables_and_wals(killed: KilledNode, truth: object, tmp_path: Path) -> None:
     rng = random.Random(FLIPS)
     candidates = [path for path in files(killed.path) if path.parts[0] != "raft" and path.suffix in (".sst", ".log")]

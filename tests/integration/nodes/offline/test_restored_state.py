@@ -31,6 +31,8 @@ from tests.support.nodes.entries import Replica, alter, body, command, create, n
 from tests.support.nodes.restored import back_up, new_replica, restore_replica
 from tests.support.repository.verification import verify_snapshot
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 

@@ -22,6 +22,8 @@ from tests.support.nodes.raft_group import (
     send,
 )
 
+pytestmark = pytest.mark.extended
+
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096, "is_space_low": lambda: True}
 
 

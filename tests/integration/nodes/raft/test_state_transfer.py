@@ -21,6 +21,8 @@ from quiesce_node.raft.checkpoint_receiver import CheckpointWriter
 from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
+pytestmark = pytest.mark.extended
+
 KIB = 1024
 # The id of the node that starts late.
 LATE = 3

@@ -37,6 +37,8 @@ from tests.support.nodes.entries import Replica
 from tests.support.nodes.hostile_commands import COMMANDS, prelude
 from tests.support.sampling import examples
 
+pytestmark = pytest.mark.extended
+
 PERIOD_MS = 8 * DAY_MS
 
 

@@ -35,6 +35,8 @@ from tests.support.nodes.entries import (
 from tests.support.nodes.hostile_commands import COMMANDS, LOOKUP_KEYS, prelude
 from tests.support.sampling import examples, sample
 
+pytestmark = pytest.mark.extended
+
 
 def apply_all(state: ReplicatedState, entries: list[CommittedEntry]) -> list[peer_pb2.Outcome]:
     return [outcome for _, outcome in state.apply(entries)]

@@ -32,7 +32,7 @@ from tests.support.nodes.original_and_restored import HISTORY_SETTINGS, Original
 from tests.support.nodes.standby import StandbyReplica, demote, promote
 from tests.support.repository.archived import ArchivedReplica
 
-pytestmark = pytest.mark.promise("P21")
+pytestmark = [pytest.mark.extended, pytest.mark.promise("P21")]
 
 
 class PrimaryAndStandby(OriginalAndRestored):

@@ -40,6 +40,7 @@ def list_garbage_packs(repository: Repository) -> list[str]:
     return [name for name in read_newest_garbage_list(repository.objects).objects if storage.parse_pack_name(name)]
 
 
+@pytest.mark.extended
 def test_more_than_a_thousand_packs_are_reused(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quiesce_core.snapshot.containers.PACK_BYTES", 1)
     store = MemoryStore()

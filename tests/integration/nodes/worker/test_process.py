@@ -41,6 +41,8 @@ from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
 from tests.support.repository.verification import verify_snapshot
 
+pytestmark = pytest.mark.extended
+
 _RECORDS = 3000
 _DEADLINE_S = 60.0
 # At the slow rate, the first page of records alone takes minutes.

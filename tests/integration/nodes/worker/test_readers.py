@@ -15,6 +15,7 @@ from tests.support.repository.verification import verify_snapshot
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
 
+@pytest.mark.extended
 def test_snapshots_do_not_depend_on_the_number_of_readers(tmp_path: Path) -> None:
     store = build_sample_store(pages=PAGES_PER_READER)
     store.put(1, 3, 2, Random(1).randbytes(1000))

@@ -30,6 +30,7 @@ def list_transitions(parser: lark.Lark) -> list[tuple[int, str, object]]:
     return transitions
 
 
+@pytest.mark.extended
 def test_shipped_tables_are_those_of_the_grammar() -> None:
     loaded = tables.load_parser()
     built = tables.build_parser()
@@ -45,6 +46,7 @@ def test_first_statement_does_not_compute_the_tables(monkeypatch: pytest.MonkeyP
     assert tables.get_parser().parse("SELECT FROM City")
 
 
+@pytest.mark.extended
 def test_other_version_of_lark_computes_its_own_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lark, "__version__", "99.0")
     assert tables.load_parser() is None

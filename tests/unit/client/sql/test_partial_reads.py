@@ -23,6 +23,7 @@ from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.rows import RecordRow, SizeMeter
 from tests.support.client.strategies import typed
 from tests.support.cluster.database import SqlDatabase, row_to_dict
+from tests.support.sampling import examples
 
 HUB = RID(6, 0)
 JSON_VALUES = (
@@ -128,7 +129,7 @@ def test_generated_scans_equal_those_of_whole_records(zone: str) -> None:
             condition=generate_condition(random),
             other_condition=generate_condition(random),
         )
-        for template in QUERIES * 12
+        for template in QUERIES * examples(15)
     ]
     assert_same_as_full_evaluation(database, texts)
 

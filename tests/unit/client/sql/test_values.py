@@ -47,6 +47,7 @@ def test_conversion_gives_its_target_type_or_fails() -> None:
             assert get_type(converted) is target or isinstance(converted, Instant), (value, target)
 
 
+@pytest.mark.extended
 def test_no_pair_of_types_causes_an_internal_error() -> None:
     builtins = [(1, method) for method in METHODS.values()] + [(0, function) for function in FUNCTIONS.values()]
     now = datetime(2020, 1, 2, tzinfo=UTC)

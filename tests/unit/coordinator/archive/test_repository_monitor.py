@@ -154,6 +154,7 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     assert await count_damaged() == 0
 
 
+@pytest.mark.extended
 async def test_failed_check_is_recorded_until_the_next_one_succeeds(place: str, tmp_path: Path) -> None:
     cluster = InProcessCluster()
     names = {"default": place, "unused": str(tmp_path / "unused")}

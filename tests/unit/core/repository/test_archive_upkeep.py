@@ -67,6 +67,7 @@ def flip(path: Path, offset: int) -> None:
 
 @pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["missing", "missing group", "swapped", "cut", "extended", "changed", "foreign"])
+@pytest.mark.extended
 def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str, encrypted: bool) -> None:
     key = generate_key() if encrypted else ""
     chooser = random.Random(f"{kind}{encrypted}")

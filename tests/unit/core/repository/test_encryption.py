@@ -97,6 +97,7 @@ def restored(root: Path) -> dict[str, list[bytes]]:
 
 @pytest.mark.timeout(1_200)
 @pytest.mark.usefixtures("no_power_is_lost")
+@pytest.mark.extended
 def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: Path) -> None:
     objects = {path: path.read_bytes() for path in sorted(root.rglob("?*.*"))}
     needed_to_open = {"format.json", opened(root).encrypted.keyring.slot}

@@ -196,7 +196,7 @@ def test_clocks_that_are_far_ahead_need_a_position(source: ArchivedReplica) -> N
     source.archive = Archive(source.repository, "c1", lambda: START_MS - 100_000)
     source.apply_ok(set_number(4), set_number(5))
     source.write_file()
-    with raises_error(reasons.outside_recovery_window, match=r"ahead.*Specify a log position"):
+    with raises_error(reasons.outside_recovery_window, match=r"clocks jumped or disagreed.*Specify a log position"):
         resolve(source, 10)
 
 

@@ -14,6 +14,7 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.databases_pb2 import IndexField, PropertyDefinition
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Operation
 from tests.support.nodes.entries import Replica, alter, new_class, new_database, new_index, write
+from tests.support.sampling import sample
 
 CLASSES = {4: "V", 5: "E", 6: "Checked", 7: "Both"}
 NAMES = [b"out_", b"in_", b"out_Both", b"in_Both", b"\\u006fut_", b"in_\\ud83d\\ude00", b"out", b"in", b"name"]
@@ -84,7 +85,7 @@ def build_replica(directory: Path) -> Replica:
     return replica
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(2), one_in=2))
 def test_generated_writes_cause_no_fault_and_store_valid_json(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     replica = build_replica(tmp_path)

@@ -13,6 +13,7 @@ from quiesce.records.changes import apply_link_change
 from quiesce.v1.changes_pb2 import LinkChange
 from quiesce_core._native import LinkTable, keep_edge_fields
 from quiesce_node.store.keys import ENTRY_RID
+from tests.support.sampling import examples
 
 EDGE_FIELDS = ["out_", "in_", "out_Knows", 'in_Ä"😀']
 links = st.builds(RID, st.just(7), st.integers(8, 11))
@@ -37,7 +38,7 @@ def pack(pairs: list[tuple[str, RID]]) -> list[tuple[str, bytes]]:
     return [(name, ENTRY_RID.pack(*link.parts)) for name, link in pairs]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(
     vertex_bodies(),
     st.lists(st.tuples(st.sampled_from(EDGE_FIELDS), links), unique=True),

@@ -17,6 +17,7 @@ import pytest
 from quiesce_core.repository import DirectoryStore
 from quiesce_node.worker.priority import CheckpointCache, find_uncached_ranges
 
+pytestmark = pytest.mark.disk
 _PART = 8 << 20
 # The smallest default of RLIMIT_MEMLOCK.
 _LOCKED_BYTES = 64 << 10

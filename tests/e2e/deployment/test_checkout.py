@@ -1,0 +1,117 @@
+"""The standard Python tools work in a checkout, and never ask a registry for our distributions. This needs PyPI."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import threading
+import venv
+from collections.abc import Iterator
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from dev.harness.paths import ROOT
+
+pytestmark = pytest.mark.timeout(600)
+PYPI = "https://pypi.org/simple"
+
+
+def run(command: str, directory: Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run a command with the tools of this environment. Its standard error is part of `stdout`."""
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"} | variables
+    return subprocess.run(
+        command.split(),
+        cwd=directory,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.fixture
+def requested_names(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
+    """Points pip and uv to a registry that records each requested name, and redirects all but ours to PyPI."""
+    upstream = os.environ.get("PIP_INDEX_URL", PYPI).rstrip("/")
+    names: set[str] = set()
+
+    class Registry(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            names.add(self.path.strip("/"))
+            self.send_response(HTTPStatus.NOT_FOUND if "quiesce" in self.path else HTTPStatus.FOUND)
+            self.send_header("Location", upstream + self.path)
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Registry) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        for variable in ("PIP_INDEX_URL", "UV_DEFAULT_INDEX"):
+            monkeypatch.setenv(variable, f"http://127.0.0.1:{server.server_port}")
+        yield names
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param("python -m pip install --dry-run --ignore-installed --no-build-isolation .", id="pip"),
+        pytest.param("uv pip install --dry-run --reinstall .", id="uv"),
+        pytest.param("uv lock --dry-run", id="workspace"),
+    ],
+)
+def test_resolver_never_asks_the_registry_for_our_names(command: str, requested_names: set[str]) -> None:
+    process = run(command)
+    assert [name for name in requested_names if "quiesce" in name] == []
+    assert process.returncode == 0, process.stdout
+    # Only the core requires the first of these, and only the client requires the second.
+    assert {"obstore", "grpcio-status"} <= requested_names
+
+
+def test_lock_file_is_current_and_names_no_mirror() -> None:
+    hosts = set(re.findall(r"://([^/]*)", (ROOT / "uv.lock").read_text()))
+    assert hosts == {"pypi.org", "files.pythonhosted.org"}
+    process = run("uv lock --check --offline", UV_DEFAULT_INDEX=PYPI)
+    assert process.returncode == 0, process.stdout
+
+
+def test_pytest_says_what_to_run_if_the_project_is_not_installed(tmp_path: Path) -> None:
+    venv.create(tmp_path, symlinks=True)
+    run(f"uv pip install --python {tmp_path} pytest").check_returncode()
+    process = run(f"{tmp_path}/bin/pytest")
+    [message] = process.stdout.splitlines()
+    assert "`make test`" in message
+    assert process.returncode
+
+
+@pytest.mark.parametrize("directory", ["shop", "backups", "quiesce-data", "restored"])
+def test_git_ignores_the_keys_of_the_readme_and_the_tutorial(directory: str) -> None:
+    run(f"git check-ignore {directory}/certs/ca.key").check_returncode()
+
+
+def test_build_with_an_old_rust_downloads_another_or_names_the_remedy(tmp_path: Path) -> None:
+    for name in ("cargo", "rustc"):
+        (tmp_path / name).write_text(f"#!/bin/sh\necho {name} 1.63.0\n")
+        (tmp_path / name).chmod(0o755)
+    process = run(
+        f"{sys.executable} -m pip install --dry-run --no-deps --no-build-isolation ./core",
+        PATH=f"{tmp_path}:{os.defpath}",
+        XDG_CACHE_HOME=str(tmp_path),
+        CONDA_FORGE_URL=(tmp_path / "missing-channel").as_uri(),
+    )
+    assert process.returncode
+    assert "set CONDA_FORGE_URL to a mirror" in process.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+def test_pip_installs_a_clone_without_rust(tmp_path: Path) -> None:
+    run(f"git clone . {tmp_path}/clone").check_returncode()
+    venv.create(tmp_path / "venv", symlinks=True, with_pip=True)
+    for command in ("pip install ./clone", "rm -rf clone", "quiesce init shop --host 127.0.0.1 --repository backups"):
+        process = run(command, tmp_path, PATH=f"{tmp_path}/venv/bin:{os.defpath}", XDG_CONFIG_HOME=str(tmp_path))
+        assert process.returncode == 0, process.stdout
