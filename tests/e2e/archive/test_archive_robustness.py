@@ -102,6 +102,7 @@ def test_status_has_the_cause_of_an_unexpected_failure(cluster: Cluster) -> None
     wait_until_restorable(cluster)
 
 
+@pytest.mark.long
 def test_completely_full_repository_can_be_pruned(cluster: Cluster) -> None:
     # Otherwise the other databases would share the pack of `bulk`, and keep it.
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")

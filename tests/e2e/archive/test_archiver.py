@@ -60,6 +60,7 @@ def is_change_log_on(client: Client) -> bool:
 
 
 @pytest.mark.parametrize("archived", [2], indirect=True)
+@pytest.mark.long
 def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
     cluster = archived
     with cluster.client() as client, connect_policies(cluster) as policies:

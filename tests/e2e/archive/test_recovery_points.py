@@ -105,6 +105,7 @@ def write_pairs(client: Client, first: int, confirmed: list[ConfirmedWrite], los
 
 
 @pytest.mark.promise("P15", "P17", fault="the site is lost under load")
+@pytest.mark.long
 def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) -> None:
     confirmed = list[ConfirmedWrite]()
     lost = threading.Event()

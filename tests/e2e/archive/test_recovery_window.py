@@ -112,6 +112,7 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
 
 
 @pytest.mark.promise("P17", fault="a second cluster writes to the repository")
+@pytest.mark.long
 def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> None:
     with open_shop(tmp_path / "production") as shop:
         shop.insert("a")
@@ -220,7 +221,7 @@ def test_copy_repairs_itself_and_damage_affects_only_dependent_restores(tmp_path
     )
 
 
-@pytest.mark.parametrize("coordinator_survives", [False, True])
+@pytest.mark.parametrize("coordinator_survives", [pytest.param(False, marks=pytest.mark.long), True])
 @pytest.mark.promise("P17", fault="all disks are rolled back")
 def test_rolled_back_disks_stop_backups_until_the_loss_is_accepted(tmp_path: Path, coordinator_survives: bool) -> None:
     with open_shop(tmp_path) as shop:
@@ -264,6 +265,7 @@ def test_rolled_back_disks_stop_backups_until_the_loss_is_accepted(tmp_path: Pat
     assert shop.read_tags("--snapshot", end.snapshot_id, "--at", "end", "--repository", shop.address) == "ab"
 
 
+@pytest.mark.long
 def test_printed_and_recent_times_are_accepted(tmp_path: Path) -> None:
     with open_shop(tmp_path) as shop:
         shop.insert("a")

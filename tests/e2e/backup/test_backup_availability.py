@@ -374,6 +374,7 @@ def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pyte
 
 
 @pytest.mark.promise("P2")
+@pytest.mark.long
 def test_slow_readers_finish_on_the_drained_node(cluster: Cluster, web: Web) -> None:
     # More than the buffers of gRPC and TCP hold.
     records = 5_000

@@ -52,7 +52,7 @@ def add_people(client: Client, first: int, count: int) -> None:
     )
 
 
-@pytest.mark.parametrize("bug", [forget_stamps, reuse_changed_pages])
+@pytest.mark.parametrize("bug", [forget_stamps, pytest.param(reuse_changed_pages, marks=pytest.mark.long)])
 @pytest.mark.promise("P5", fault="a bug in the nodes")
 def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Callable[[], None]) -> None:
     with cluster_with(tmp_path, bug) as cluster, cluster.client() as client:
@@ -72,6 +72,7 @@ def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Ca
 
 
 @pytest.mark.promise("P5", fault="the worker leaves out a page")
+@pytest.mark.long
 def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
     with cluster_with(tmp_path, leave_out_page) as cluster, cluster.client() as client:
         make_database(client, 2_100)

@@ -140,6 +140,7 @@ def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, h
     assert not site.count_writer_notes()
 
 
+@pytest.mark.long
 def test_backup_waits_for_hanging_uploads_while_its_replica_serves(site: Site) -> None:
     with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
         site.run_command("backup", "--detach")
@@ -178,6 +179,7 @@ def test_cancel_does_not_wait_for_an_upload(site: Site) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_changes_are_archived_while_a_backup_saturates_the_link(s3: S3Server, tmp_path: Path) -> None:
     with run_site(s3, tmp_path, outage_s=600, min_bytes_per_s=10_000) as site, site.cluster.client() as client:
         site.write_two_packs()

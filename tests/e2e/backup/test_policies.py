@@ -58,6 +58,7 @@ def copied(cluster: Cluster, name: str) -> bool:
     return answer.code == 0 and not any(one["behind"] for one in json.loads(answer.output)["copies"])
 
 
+@pytest.mark.long
 def test_policy_lifecycle(cluster: Cluster) -> None:
     # No run is due during the test.
     answer = policies(cluster, "create", "nightly", "--cron", "30 2 29 2 *", "--zone", "Europe/Berlin")

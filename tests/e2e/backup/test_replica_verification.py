@@ -149,6 +149,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(tmp_path:
 
 
 @pytest.mark.promise("P5", fault="a byte changes in the store of a replica")
+@pytest.mark.long
 def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster, tmp_path: Path) -> None:
     chosen, people = back_up_diverged_replica(cluster)
     repository = open_repository(str(cluster.repository))

@@ -64,6 +64,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
 
 
 @pytest.mark.promise("P9")
+@pytest.mark.long
 def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: Path) -> None:
     command(cluster, "policies", "create", "nightly", "--cron", LEAP_DAY, "--keep-last", "2")
     assert "Keeps:        last 2" in command(cluster, "policies", "show", "nightly").output

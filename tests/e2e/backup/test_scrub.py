@@ -75,6 +75,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
 
 
 @pytest.mark.promise("P5", fault="the store of a replica is damaged")
+@pytest.mark.long
 def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
     options = {**STABLE_LEADER, "scrub-period": "60s", "no-self-repair": ""}
     with Cluster(tmp_path, metrics=True, node_options=options) as cluster, cluster.client() as client:

@@ -38,6 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.mark.promise("P6")
+@pytest.mark.long
 def test_two_replicas_give_the_same_pages_and_content_id(cluster: Cluster, people: Client) -> None:
     write_people(people, 5000)
     one, other = cluster.followers()
@@ -61,6 +62,7 @@ def test_two_replicas_give_the_same_pages_and_content_id(cluster: Cluster, peopl
 
 
 @pytest.mark.promise("P7")
+@pytest.mark.long
 def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, people: Client) -> None:
     made = write_people(people, 10 * PAGE_POSITIONS)
     backup(cluster)

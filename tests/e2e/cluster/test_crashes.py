@@ -20,6 +20,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.long
 def test_new_leader_serves_soon_after_leader_crash(cluster: Cluster, people: Client) -> None:
     writers = hammer(people)
     advanced(writers, 20)
@@ -38,6 +39,7 @@ def test_new_leader_serves_soon_after_leader_crash(cluster: Cluster, people: Cli
     check_all(writers, contents(people))
 
 
+@pytest.mark.long
 def test_nothing_acknowledged_is_lost_when_all_nodes_die_at_once(cluster: Cluster, people: Client) -> None:
     writers = hammer(people)
     advanced(writers, 20)
@@ -55,6 +57,7 @@ def test_nothing_acknowledged_is_lost_when_all_nodes_die_at_once(cluster: Cluste
         assert contents(fresh) == before
 
 
+@pytest.mark.long
 def test_restarted_node_catches_up(cluster: Cluster, people: Client) -> None:
     away = cluster.followers()[0]
     cluster.nodes[away].kill()

@@ -33,7 +33,9 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
-@pytest.mark.parametrize(("fault", "verdict"), [("delay", "is slow"), ("hang", "is not responding")])
+@pytest.mark.parametrize(
+    ("fault", "verdict"), [pytest.param("delay", "is slow", marks=pytest.mark.long), ("hang", "is not responding")]
+)
 def test_leader_with_slow_disk_is_named_and_avoided(
     tmp_path: Path, shim: Path, monkeypatch: pytest.MonkeyPatch, fault: str, verdict: str
 ) -> None:

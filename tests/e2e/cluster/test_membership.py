@@ -14,6 +14,7 @@ from tests.support.e2e.people import check_all, contents, hammer, make_database
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_a_cluster_of_one_grows_to_three_under_writers(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1, spare=2) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=2_000)

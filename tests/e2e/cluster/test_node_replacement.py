@@ -38,6 +38,7 @@ def read_files(directory: Path) -> dict[Path, bytes]:
     return {path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.long
 def test_lost_disk_is_replaced_twice_under_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client:
         make_database(client, 100)

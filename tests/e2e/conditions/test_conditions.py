@@ -39,7 +39,7 @@ from tests.support.http_receiver import HttpReceiver, running_receiver
 pytestmark = pytest.mark.timeout(900)
 # The severities of conditions, by kind and subject.
 Severities = dict[tuple[str, str], str]
-_CASES_IN_CI = ("suspend_node", "delete_manifest")
+_CASES_IN_CI = ("delete_manifest",)
 # The cases mostly wait, so several sites share them.
 _SITE_COUNT = 3
 _METRICS_PORT = 7200

@@ -17,6 +17,7 @@ from tests.support.e2e.shop import Shop, open_shop
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.long
 def test_page_offers_the_archive_of_the_lost_cluster(tmp_path: Path) -> None:
     chromium = program("chromium", "Debian's package chromium")
     with contextlib.ExitStack() as stack:

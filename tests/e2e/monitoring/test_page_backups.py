@@ -214,6 +214,7 @@ def test_page_shows_progress_and_drain_and_cancels_the_backup(cluster: Cluster, 
     assert (entry.result, entry.subject["job_id"]) == ("OK", job.id)
 
 
+@pytest.mark.long
 def test_step_without_measurable_progress_has_no_bar(cluster: Cluster, page: Page) -> None:
     with slow_backup(cluster) as job:
         # Such steps take milliseconds, so the page gets one in place of the real step.
@@ -227,6 +228,7 @@ def test_step_without_measurable_progress_has_no_bar(cluster: Cluster, page: Pag
         expect(running).not_to_contain_text("%")
 
 
+@pytest.mark.long
 def test_page_shows_why_the_coordinator_refuses_a_backup(cluster: Cluster, page: Page) -> None:
     with page.expect_response("**/status/jobs") as idle:
         log_in(page)

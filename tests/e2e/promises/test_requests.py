@@ -1,8 +1,10 @@
-"""The promises about what callers send."""
+"""The promises about requests: what callers may send, and that they never get a wrong answer."""
 
 from __future__ import annotations
 
 import contextlib
+import json
+import os
 from typing import Any
 
 import grpc
@@ -15,6 +17,7 @@ from dev.harness.waiting import until
 from quiesce import Client, create, errors, reasons
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1.records_pb2 import OpenViewRequest, Operation, WriteRequest
+from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_core.orientdb.compare import compare_exports
 from tests.support.e2e.people import contents, person
 from tests.support.e2e.production import Production
@@ -108,3 +111,26 @@ def test_greedy_reader_leaves_views_for_the_application(site: Production, applic
         with application.database(database).transaction() as transaction:
             assert transaction.command("UPDATE Person SET seen = true").count == 20
         assert not views[0].done(), "the application had to wait until the reader's views expired"
+
+
+@pytest.mark.promise("P24", fault="the MANIFEST of a store loses its end")
+@pytest.mark.timeout(600)
+def test_damaged_node_gives_no_wrong_answer_and_repairs_itself(
+    site: Production, application: Client, database: str
+) -> None:
+    expected = contents(application, database)
+    host = site.hosts[f"{site.subnet}.3"]
+    host.daemons["node"].stop()
+    [manifest] = host.data.glob("store/*/MANIFEST-*")
+    os.truncate(manifest, manifest.stat().st_size - 400)
+    host.daemons["node"].start()
+
+    def is_repaired() -> bool:
+        assert all(contents(application, database) == expected for _ in site.hosts)
+        conditions = json.loads(site.try_run("status", "--output", "json").output)["conditions"]
+        return [condition["kind"] for condition in conditions if condition["subject"] == "3"] == [
+            ConditionKind.NODE_REPAIRED
+        ]
+
+    until(is_repaired, 200, "the status reports the repair", every_s=1)
+    until(lambda: not site.try_run("backup", "--full", "--node", "3").code, 120, "the new store gives a backup")

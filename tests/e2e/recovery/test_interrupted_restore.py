@@ -241,6 +241,7 @@ def count_records(client: Client) -> int:
 
 @pytest.mark.timeout(300)
 @pytest.mark.promise("P23", fault="a node is killed while it restores")
+@pytest.mark.long
 def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: Source, tmp_path: Path) -> None:
     source.archive_records(10)
     with start_waiting_nodes(source, tmp_path) as (cluster, options):
@@ -295,6 +296,7 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_waiting_nodes_keep_their_downloads_after_ctrl_c_and_outlast_an_outage(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -330,6 +332,7 @@ def test_waiting_nodes_keep_their_downloads_after_ctrl_c_and_outlast_an_outage(
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_snapshot_readers_report_and_survive_repository_outage(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ def keep_adding_edges(client: Client, source: RID, target: RID) -> Iterator[list
 
 
 @pytest.mark.promise("P16", fault="records are deleted")
+@pytest.mark.long
 def test_partial_recovery_succeeds_under_concurrent_writes(production: Production) -> None:
     site = production
     with site.connect_application() as client:

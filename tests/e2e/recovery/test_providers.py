@@ -17,14 +17,8 @@ from tests.support.e2e.site_data import read_databases, write_and_back_up, write
 
 @pytest.mark.timeout(400)
 @pytest.mark.promise("P15", fault="the site and the provider of its first bucket are lost")
-@pytest.mark.parametrize(
-    ("first", "second"),
-    [
-        ("azure", "google"),
-        pytest.param("google", "s3", marks=pytest.mark.long),
-        pytest.param("s3", "azure", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize(("first", "second"), [("azure", "google"), ("google", "s3"), ("s3", "azure")])
+@pytest.mark.long
 def test_copy_at_another_provider_restores_to_the_end(first: str, second: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
         emulators = {"azure": running_azure, "google": running_google}

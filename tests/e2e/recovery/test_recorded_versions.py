@@ -60,7 +60,7 @@ def test_snapshot_restores_and_new_cluster_backs_up(
         check_policy_and_new_backup(cluster)
 
 
-@pytest.mark.parametrize("point_name", ["snapshot", "time", "end"])
+@pytest.mark.parametrize("point_name", [pytest.param("snapshot", marks=pytest.mark.long), "time", "end"])
 @pytest.mark.parametrize("file_name", sorted(path.name for path in ARCHIVES.glob("continuous-*")))
 def test_continuous_backup_restores_with_users_and_policies(
     file_name: str, point_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

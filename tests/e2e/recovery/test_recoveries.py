@@ -156,6 +156,7 @@ def create_hub(client: Client) -> RID:
 
 @pytest.mark.timeout(1_800)
 @pytest.mark.promise("P16", fault="wrong statements and drops")
+@pytest.mark.long
 def test_each_disaster_in_the_guide_takes_one_command(production: Production) -> None:
     site = production
     commands = read_table_commands(1)

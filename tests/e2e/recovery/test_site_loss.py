@@ -158,6 +158,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.long
 def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Path) -> None:
     with open_empty_site(tmp_path) as site:
         repositories = ("--repository", site.repository, "--repositories", f"offsite={site.offsite}")

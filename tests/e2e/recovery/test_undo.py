@@ -28,6 +28,15 @@ def find_last_statement(site: Production, *filters: str) -> Any:
     return site.run_json(*HISTORY, *filters)["statements"][-1]
 
 
+@pytest.mark.promise("P20")
+def test_history_and_undo_respect_rights_and_are_audited(production: Production) -> None:
+    turn_on_in_production(production)
+    with production.connect_application() as client:
+        client.database(DATABASE).write([create(person(number), class_name="Person") for number in range(20, PEOPLE)])
+        check_wrong_update(production, client)
+
+
+@pytest.mark.long
 @pytest.mark.promise("P20", fault="the coordinator is killed between two steps")
 def test_history_and_undo_succeed_under_concurrent_writes(production: Production) -> None:
     site = production

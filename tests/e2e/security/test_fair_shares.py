@@ -84,6 +84,7 @@ def repeated(attack: Callable[[], object], pause_s: float) -> Iterator[None]:
 
 
 @pytest.mark.promise("P22", fault="thousands of idle connections")
+@pytest.mark.long
 def test_idle_connections_to_internal_port_harm_no_other_user(
     cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack
 ) -> None:

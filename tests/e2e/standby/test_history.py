@@ -61,6 +61,7 @@ async def fetch_history_page(cluster: Cluster) -> Any:
         return await fetch_history(coordinator.snapshot_records, DATABASE, {})
 
 
+@pytest.mark.long
 def test_history_and_undo_continue_across_two_promotions(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     original = read_person(primary)
     direct = ("--repository", str(primary.repository))

@@ -46,6 +46,7 @@ def check_refused(shop: Shop, old_id: str, *words: str) -> None:
     assert f"id:{old_id}" in answer.error
 
 
+@pytest.mark.long
 def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> None:
     with open_shop(tmp_path / "old") as old, open_standby(tmp_path / "new", old.address, size=1) as cluster:
         new = Shop(cluster)
@@ -121,6 +122,7 @@ def test_reading_split_brain_writes_requires_source_cluster(tmp_path: Path) -> N
         check_refused(old, old_id, "restore", "--at", "end", "--repository", old.address, "--data", "restored")
 
 
+@pytest.mark.long
 def test_restore_source_is_ambiguous_after_trial_restore_of_idle_cluster(tmp_path: Path) -> None:
     with open_shop(tmp_path / "production") as production:
         production.insert("a")

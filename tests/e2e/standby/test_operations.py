@@ -87,6 +87,7 @@ def check_refusals(site: Production, context: str, primary_id: str) -> None:
         assert primary_id in answer.error
 
 
+@pytest.mark.long
 def test_commands_before_and_after_the_loss_of_the_first_site(
     reader: ProductionReader, primary: Production, tmp_path: Path
 ) -> None:
@@ -120,6 +121,7 @@ def test_commands_before_and_after_the_loss_of_the_first_site(
     assert "--repository offsite" in prepare_standby(site, 3, "back")
 
 
+@pytest.mark.long
 def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, primary: Production) -> None:
     site = reader.site
     authorities = (site.operator / "shop/certs", site.operator / "shop-standby/certs")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from dev.harness.standby import wait_for_standby
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
@@ -13,6 +15,7 @@ from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.site_data import create_token, read_databases, write_person
 
 
+@pytest.mark.long
 def test_rehearsal_leaves_no_marker_and_gets_no_users(production: Production, tmp_path: Path) -> None:
     options = ("rehearsal", "--staging", "--repository", str(tmp_path / "own"))
     with open_second_site(production, tmp_path / "second", *options) as site, production.client() as client:

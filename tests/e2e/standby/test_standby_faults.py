@@ -80,6 +80,7 @@ def compare_sites(primary: Cluster, standby: Cluster) -> None:
 
 @pytest.mark.timeout(400 * _ROUNDS)
 @pytest.mark.promise("P21", fault="nodes and coordinators are killed and suspended on both sites")
+@pytest.mark.long
 def test_standby_has_the_content_id_of_its_primary(tmp_path: Path) -> None:
     source = random.Random(57)
     # On a busy machine, the write of 10 MiB holds a leader up for longer than the default election timeout.

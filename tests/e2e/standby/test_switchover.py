@@ -100,6 +100,7 @@ def switch_under_load(old: Cluster, new: Cluster, first_number: int) -> list[Wri
     return writers
 
 
+@pytest.mark.long
 def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     """cloudnative-pg/cloudnative-pg#9273. The old primary keeps running, and has a snapshot from after the seed."""
     Shop(primary).run("backup")
@@ -162,6 +163,7 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
     assert "was not demoted at" in read_refusal(standby, "standby", "promote", "--after", mistyped)
 
 
+@pytest.mark.long
 def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     """wal-g/wal-g#1126. The operator insists, and the old primary is fenced when the repository is back."""
     wait_for_standby(primary, standby)

@@ -83,6 +83,7 @@ def check_demotion_is_refused(shop: Shop, cause: str) -> None:
 
 
 @pytest.mark.promise("P21", fault="the standby dies, and the copy that it follows has an outage")
+@pytest.mark.long
 def test_dead_standby_is_an_alarm_and_switchover_waits_for_the_copy(
     first_site: Shop, second_site: Shop, receiver: HttpReceiver
 ) -> None:
