@@ -202,6 +202,7 @@ lint: lint-proto lint-javascript lint-workflows ## Check style, types, generated
 	$(call say,mypy)
 	@$(BIN)/mypy
 	$(call say,generated files: lock files$(,) protocol code$(,) the SQL parser and the reference pages)
+	@$(UV) lock --check --offline --default-index https://pypi.org/simple
 	@$(EXPORT_LOCK) | cmp - deploy/requirements.lock && $(EXPORT_LOCK) --only-group bootstrap | cmp - dev/bootstrap.lock || \
 		{ echo 'The lock files for pip differ from uv.lock. Run `make generate`.'; exit 1; }
 	@$(BIN)/python -m dev.scripts.generate_proto --check

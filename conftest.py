@@ -11,6 +11,7 @@ from importlib.util import find_spec
 import pytest
 
 _REQUIRED_MODULES = ("quiesce_cli", "hypothesis", "pytest_asyncio", "pytest_timeout", "rattler", "xdist")
+_QUICK_TESTS = "not extended and not long"
 # Scenarios spend much of their time waiting, so this many workers pay off even on two cores.
 _WORKER_COUNT = 4
 
@@ -25,17 +26,21 @@ sys.dont_write_bytecode = False
 
 
 def _is_default_run(config: pytest.Config) -> bool:
-    return not config.getoption("file_or_dir")
+    """Return whether the user has chosen no tests, either by a path or by changing into their directory."""
+    is_at_top = config.invocation_params.dir in (config.rootpath, config.rootpath / "tests")
+    return is_at_top and not config.getoption("file_or_dir")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_cmdline_main(config: pytest.Config):
-    """Without paths on the command line, select the quick tests, and run them in parallel."""
+    """Select the quick tests by default, and run them in parallel. `-k` and `-m` select among them."""
     if _is_default_run(config):
-        config.option.markexpr = config.option.markexpr or "not extended and not long"
-        if config.option.numprocesses is None and not hasattr(config, "workerinput") and not config.option.usepdb:
-            config.option.numprocesses = _WORKER_COUNT
-        # In a subdirectory, pytest would ignore `testpaths`, and also collect the suites that need root.
+        options = config.option
+        options.markexpr = f"{_QUICK_TESTS} and ({options.markexpr})" if options.markexpr else _QUICK_TESTS
+        needs_terminal = options.usepdb or options.capture == "no"
+        if options.numprocesses is None and not hasattr(config, "workerinput") and not needs_terminal:
+            options.numprocesses = _WORKER_COUNT
+        # In tests/, pytest would ignore `testpaths`, and also collect the suites that need root.
         config.args = [str(config.rootpath / path) for path in config.getini("testpaths")]
     return (yield)
 

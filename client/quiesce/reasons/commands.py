@@ -45,6 +45,6 @@ def invalid_option(*, option: object, detail: object) -> None: ...
     QuiesceError,
     Status.FAILED_PRECONDITION,
     message="{what} requires the Python package {package}, which cannot be imported: {detail}.",
-    remedy="Install quiesce-server with the `{extra}` extra, or run `pip install {package}` in the same environment.",
+    remedy="Install `.[{extra}]` from your clone of Quiesce, or run `pip install {package}` in the same environment.",
 )
 def extra_missing(*, what: object, package: object, detail: object, extra: object) -> None: ...

@@ -103,7 +103,6 @@ def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
         pytest.param("3.14", LONG_RUN_PROGRAMS, id="newest", marks=LONG_RUN_MARKS),
     ],
 )
-@pytest.mark.long
 def test_programs_exit_without_close_beside_a_busy_process(cluster: Cluster, version: str, count: int) -> None:
     python = python_with_quiesce(version)
     names = list(itertools.islice(itertools.cycle(EXIT_PROGRAMS), count))

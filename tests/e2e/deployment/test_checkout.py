@@ -72,11 +72,9 @@ def test_resolver_never_asks_the_registry_for_our_names(command: str, requested_
     assert {"obstore", "grpcio-status"} <= requested_names
 
 
-def test_lock_file_is_current_and_names_no_mirror() -> None:
+def test_lock_file_names_no_mirror() -> None:
     hosts = set(re.findall(r"://([^/]*)", (ROOT / "uv.lock").read_text()))
     assert hosts == {"pypi.org", "files.pythonhosted.org"}
-    process = run("uv lock --check --offline", UV_DEFAULT_INDEX=PYPI)
-    assert process.returncode == 0, process.stdout
 
 
 def test_pytest_says_what_to_run_if_the_project_is_not_installed(tmp_path: Path) -> None:

@@ -200,7 +200,7 @@ def key_leaked(reader: ProductionReader) -> None:
 def failover(reader: ProductionReader) -> None:
     primary = reader.site
     primary.back_up()
-    with open_second_site(primary, primary.kit.parent.with_name("second")) as standby:
+    with open_second_site(primary, primary.kit.parent.with_name("second"), size=3) as standby:
         with primary.connect_application() as client:
             expected = read_databases(client)
         primary.kill()

@@ -163,7 +163,6 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
     assert "was not demoted at" in read_refusal(standby, "standby", "promote", "--after", mistyped)
 
 
-@pytest.mark.long
 def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     """wal-g/wal-g#1126. The operator insists, and the old primary is fenced when the repository is back."""
     wait_for_standby(primary, standby)
