@@ -32,7 +32,6 @@ CARGO_MANIFEST := --manifest-path core/native/Cargo.toml
 # maturin configures PyO3 through variables that clippy lacks. If both shared the output of PyO3's build scripts, each
 # would invalidate it, and the next build would compile PyO3 again. Another optimization level gets its own output.
 SEPARATE_PYO3 := $(foreach crate,pyo3 pyo3-ffi,--config profile.release.package.$(crate).opt-level=0)
-REPORTS := build/test-reports
 BASELINE := tests/compat/upgrade
 say = @printf '\n==> %s\n' '$(1)'
 
@@ -88,12 +87,12 @@ clean: ## Remove .venv and everything that was built or written by a run
 .PHONY: test
 test: build group-test ## Run the unit and integration tests, and one scenario for each promise; OPTIONS=--random-order
 	$(call say,one scenario for each promise$(,) integration tests and unit tests)
-	@$(PYTEST) --junitxml=$(REPORTS)/test.xml $(OPTIONS)
+	@$(PYTEST) $(OPTIONS)
 
 .PHONY: test-extended
 test-extended: install-tools group-lint group-docs ## Run more faults for each promise, the guides, and the tests that need other programs or root
 	$(call say,scenarios with faults$(,) guides$(,) and tests with other programs)
-	@$(PYTEST) tests/e2e tests/integration tests/unit -m "extended and not long" -n 4 --junitxml=$(REPORTS)/extended.xml $(OPTIONS)
+	@$(PYTEST) tests/e2e tests/integration tests/unit -m "extended and not long" -n 4 $(OPTIONS)
 
 .PHONY: test-all
 test-all: install-tools group-lint group-docs ## Run all unit, integration and e2e tests, and 40 crashes; SHARDS="backup archive"
@@ -121,9 +120,9 @@ test-simulation: build group-test ## Simulate whole clusters with faults of netw
 # The minimum duration of the chaos test and of the search for costly requests.
 MINUTES ?= 2
 .PHONY: test-chaos
-test-chaos: install-minio ## Kill, suspend and partition real nodes, and check linearizability; MINUTES=2 SEED=7 RECOVERY_POINTS=0 STANDBY=1
+test-chaos: install-minio ## Kill, suspend and partition real nodes, and check linearizability; MINUTES=2 SEED=7 RECOVERY_POINTS=0 STANDBY=1 SAMPLE=1
 	$(call say,chaos test: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.robustness.chaos --minutes $(MINUTES) $(if $(STANDBY),--standby --nodes 3) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.chaos --minutes $(MINUTES) $(if $(SAMPLE),--sample) $(if $(STANDBY),--standby --nodes 3) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: test-crashes
 test-crashes: build group-test ## Kill or suspend a daemon at each failpoint of a backup or recovery; SAMPLE=4 POINTS="part of a name"
@@ -175,7 +174,7 @@ test-mutants: install-tools ## Plant deliberate bugs in a copy of the code, and 
 .PHONY: test-interop
 test-interop: build group-test ## Compare exports and SQL with OrientDB, and run the Go and Java examples; needs Java, Maven and Go; LARGE=1 for large files, SEEDS=500 QUERIES=10000 CHANGES=2000 SEED=1000
 	$(call say,interoperability with OrientDB$(,) Go and Java)
-	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/compat/interop -n 2 $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
+	@$(PYTEST) tests/compat/interop -n 2 $(if $(LARGE),,-m "not long") $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
 .PHONY: test-spark
 test-spark: install-tools ## Let Spark read Parquet exports, and run its part of the guide; downloads pyspark, and needs Java
@@ -200,7 +199,7 @@ lint: lint-proto lint-javascript lint-workflows ## Check style, types, generated
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	$(call say,mypy)
-	@$(BIN)/mypy
+	@$(BIN)/mypy --num-workers 2
 	$(call say,generated files: lock files$(,) protocol code$(,) the SQL parser and the reference pages)
 	@$(UV) lock --check --offline --default-index https://pypi.org/simple
 	@$(EXPORT_LOCK) | cmp - deploy/requirements.lock && $(EXPORT_LOCK) --only-group bootstrap | cmp - dev/bootstrap.lock || \

@@ -113,7 +113,7 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
-    # By default, a collection starts after every 700 allocations.
+    # By default, a collection starts after every 700 allocations, which slows down the generated tests.
     gc.set_threshold(20_000)
     gc.enable()
 

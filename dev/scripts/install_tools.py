@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -158,7 +159,10 @@ def main() -> None:
     if "lab" in groups:
         install_from_conda_forge(LAB_SPECS, TOOLS_DIRECTORY / "lab")
     packages = [package for group in groups for package in PACKAGES_BY_GROUP.get(group, ())]
-    failed_packages = [package.name for package in packages if not ensure_installed(package)]
+    # npm takes as long as all other packages together.
+    with ThreadPoolExecutor(2) as pool:
+        outcomes = list(pool.map(ensure_installed, packages))
+    failed_packages = [package.name for package, succeeded in zip(packages, outcomes, strict=True) if not succeeded]
     if failed_packages and os.environ.get("CI"):
         sys.exit(f"CI needs every tool. Missing: {', '.join(failed_packages)}")
 

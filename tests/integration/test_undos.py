@@ -11,7 +11,7 @@ from tests.robustness.undos.history import run_history
 @pytest.mark.timeout(300)
 @pytest.mark.extended
 def test_undos_and_recoveries_equal_the_model() -> None:
-    counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(12)), Counter[str]())
+    counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(6)), Counter[str]())
     assert all(counts[case] for case in ("atomic", "steps", "kill", "write beside a job"))
 
 

@@ -1,7 +1,7 @@
 """Keeps the temporary files of unit and integration tests in memory.
 
-These tests create thousands of stores and repositories, whose fsyncs would take much of their time. They never cut
-the power, so they cannot observe the difference. Scenarios with real daemons always use the disk.
+These tests create thousands of stores and repositories, whose fsyncs would take a tenth of their time. They never
+cut the power, so they cannot observe the difference. The scenarios in tests/e2e use the disk.
 
 The files are deleted after each test. To inspect them, run pytest with `--basetemp DIRECTORY`.
 """

@@ -67,7 +67,9 @@ def require_pyarrow() -> None:
     try:
         importlib.import_module("pyarrow.parquet")
     except ImportError as error:
-        raise reasons.extra_missing(what="Parquet export", package="pyarrow", extra="parquet", detail=error) from None
+        raise reasons.extra_missing(
+            feature="Parquet export", package="pyarrow", extra="parquet", detail=error
+        ) from None
 
 
 async def export_parquet(

@@ -44,7 +44,7 @@ def invalid_option(*, option: object, detail: object) -> None: ...
 @define_error(
     QuiesceError,
     Status.FAILED_PRECONDITION,
-    message="{what} requires the Python package {package}, which cannot be imported: {detail}.",
+    message="{feature} requires the Python package {package}, which cannot be imported: {detail}.",
     remedy="Install `.[{extra}]` from your clone of Quiesce, or run `pip install {package}` in the same environment.",
 )
-def extra_missing(*, what: object, package: object, detail: object, extra: object) -> None: ...
+def extra_missing(*, feature: object, package: object, detail: object, extra: object) -> None: ...

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 
 import pytest
 
 from dev.harness.cluster import Cluster, set_variables
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import Launcher
 from dev.harness.orientdb.engine import OrientDbEngine
 from dev.harness.orientdb.jars import EngineUnavailable
 from dev.harness.paths import skip_for_missing_tool
@@ -20,6 +23,14 @@ def quick_jvm() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="package", autouse=True)
+def forked_starts() -> Iterator[None]:
+    """Daemons and commands start from a process that has imported their modules."""
+    with contextlib.closing(Launcher()) as Daemon.launcher:
+        yield
+    Daemon.launcher = None
+
+
 @pytest.fixture(scope="session")
 def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OrientDbEngine]:
     try:
@@ -30,7 +41,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OrientDbEngine]
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def passages(engine: OrientDbEngine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RoundTripRunner]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         yield RoundTripRunner(cluster, engine, tmp_path_factory.mktemp("files"))

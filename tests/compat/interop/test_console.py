@@ -23,6 +23,7 @@ _OF_NO_ORDER = re.compile(r"\b(out|in|both|outE|inE|bothE)\(|neighbours\.")
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 async def test_statements_return_the_same_rows_as_orientdb(engine: OrientDbEngine, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", size=1) as cluster, engine.database("world") as world:
         engine.import_file(world, WORLD, "-preserveRids=true")

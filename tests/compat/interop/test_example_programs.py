@@ -23,9 +23,10 @@ RUN_S = 90
 
 
 @pytest.fixture(autouse=True)
-def plain_jvm(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unset the JVM options that other tests use, because Java would print them in the example's output."""
-    monkeypatch.delenv("JDK_JAVA_OPTIONS", raising=False)
+def quiet_jvm(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pass the JVM's options through Maven's variable, because Java prints its own in the example's output."""
+    monkeypatch.setenv("MAVEN_OPTS", os.environ["JDK_JAVA_OPTIONS"], prepend=" ")
+    monkeypatch.delenv("JDK_JAVA_OPTIONS")
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -12,15 +11,18 @@ from tests.compat.interop.round_trip import RoundTripRunner
 
 LARGE_BYTES = 1 << 20
 NO_THIRD_PARTY = pytest.mark.skip(reason="no exports of other projects: see ORIENTDB_EXPORTS in docs/contributing.md")
-FILES = [*find_export_files(), *([] if THIRD_PARTY.is_dir() else [pytest.param(THIRD_PARTY, marks=NO_THIRD_PARTY)])]
+FILES = [
+    pytest.param(path, marks=[pytest.mark.long] if path.stat().st_size > LARGE_BYTES else [])
+    for path in find_export_files()
+]
+if not THIRD_PARTY.is_dir():
+    FILES.append(pytest.param(THIRD_PARTY, marks=NO_THIRD_PARTY))
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
 @pytest.mark.promise("P10")
 def test_export_round_trips_through_quiesce_and_orientdb(passages: RoundTripRunner, path: Path) -> None:
-    if path.stat().st_size > LARGE_BYTES and not os.environ.get("LARGE"):
-        pytest.skip("a large file: `make test-interop LARGE=1` runs it")
     passage = passages.file(path)
     assert passage.changed_by_quiesce == []
     assert passage.refused == ""

@@ -36,6 +36,10 @@ def find_examples() -> list[doctest.DocTest]:
     return list({test.docstring: test for test in tests if test.examples}.values())
 
 
+def needs_backups(test: doctest.DocTest) -> bool:
+    return any("coordinator" in example.source or ".watch(" in example.source for example in test.examples)
+
+
 class ExampleSite:
     """Gives each example the same initial state. To save time, it rebuilds only what an earlier example has changed."""
 
@@ -45,6 +49,7 @@ class ExampleSite:
         self.coordinator = coordinator
         self.shop = client.database("shop")
         self._initial_shop: object = None
+        self._initial_policy: object = None
         self._snapshot_id = ""
 
     def reset_cluster(self) -> None:
@@ -73,18 +78,23 @@ class ExampleSite:
     def _read_shop(self) -> object:
         return self.shop.describe(), [(record.rid, record.version) for record in self.shop.scan()]
 
+    def _read_policy(self) -> object:
+        policy = self.coordinator.policies.get("nightly").proto
+        return policy.spec, policy.paused
+
     def reset_coordinator(self) -> None:
         policies = self.coordinator.policies
         names = {policy.name for policy in policies.list()}
         for name in names - {"nightly"}:
             policies.delete(name)
         # Recreating the policy would leave a gap in the archive, and start a backup beside that of the example.
-        if "nightly" in names:
-            policies.update("nightly", every=timedelta(days=1), keep_daily=None)
-            policies.update("nightly", paused=False)
-        else:
+        if "nightly" not in names:
             policies.create("nightly", every=timedelta(days=1), keep_last=5, continuous=timedelta(days=1))
             until(lambda: policies.get("nightly").last_success, 120, "the first snapshot of the policy")
+            self._initial_policy = self._read_policy()
+        elif self._read_policy() != self._initial_policy:
+            policies.update("nightly", every=timedelta(days=1), keep_daily=None)
+            policies.update("nightly", paused=False)
         target = f"--coordinator={self.cluster.coordinator_address}"
         if not self._snapshot_id or all(kept.id != self._snapshot_id for kept in self.coordinator.snapshots.list()):
             self._snapshot_id = run_json("policies", "run", "nightly", "--wait", target)["snapshot"]["id"]
@@ -96,10 +106,14 @@ def site(cluster: Cluster) -> Iterator[ExampleSite]:
         yield ExampleSite(cluster, client, coordinator)
 
 
-@pytest.mark.parametrize("test", find_examples(), ids=lambda test: test.name.removeprefix("quiesce."))
+# The examples that need backups come last, so that the changes of the others are not archived and backed up.
+EXAMPLES = sorted(find_examples(), key=needs_backups)
+
+
+@pytest.mark.parametrize("test", EXAMPLES, ids=lambda test: test.name.removeprefix("quiesce."))
 def test_example(site: ExampleSite, test: doctest.DocTest, tmp_path: Path) -> None:
     site.reset_cluster()
-    if any("coordinator" in example.source or ".watch(" in example.source for example in test.examples):
+    if needs_backups(test):
         site.reset_coordinator()
     cluster = site.cluster
     ada, grace = sorted(site.shop.scan(), key=lambda person: person["name"])

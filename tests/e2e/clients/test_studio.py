@@ -21,7 +21,7 @@ from dev.harness.waiting import until
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route
 
-pytestmark = [pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
 FETCH_S = 240
 # Studio is a script of 13 MB. With many other processes, its start has taken more than half a minute.

@@ -28,7 +28,7 @@ TOO_OLD_ARCHIVE = get_archive_path("0c82c39b")
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("rollback_count", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rollback_count", [1, 3])
 @pytest.mark.long
 def test_rolling_upgrade_to_the_next_level(tmp_path: Path, rollback_count: int) -> None:
     following = builds.next_version(tmp_path / "next")

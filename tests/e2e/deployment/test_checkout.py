@@ -6,15 +6,14 @@ import os
 import re
 import subprocess
 import sys
-import threading
 import venv
 from collections.abc import Iterator
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
+from dev.harness.cloud_servers import HttpAnswer, serving_http
 from dev.harness.paths import ROOT
 
 pytestmark = pytest.mark.timeout(600)
@@ -41,19 +40,15 @@ def requested_names(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
     upstream = os.environ.get("PIP_INDEX_URL", PYPI).rstrip("/")
     names: set[str] = set()
 
-    class Registry(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            names.add(self.path.strip("/"))
-            self.send_response(HTTPStatus.NOT_FOUND if "quiesce" in self.path else HTTPStatus.FOUND)
-            self.send_header("Location", upstream + self.path)
-            self.end_headers()
+    def redirect(_method: str, path: str, *_: object) -> HttpAnswer:
+        names.add(path.strip("/"))
+        status = HTTPStatus.NOT_FOUND if "quiesce" in path else HTTPStatus.FOUND
+        return HttpAnswer(status, headers={"location": upstream + path})
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Registry) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    with serving_http(redirect) as address:
         for variable in ("PIP_INDEX_URL", "UV_DEFAULT_INDEX"):
-            monkeypatch.setenv(variable, f"http://127.0.0.1:{server.server_port}")
+            monkeypatch.setenv(variable, f"http://{address}")
         yield names
-        server.shutdown()
 
 
 @pytest.mark.parametrize(
@@ -91,7 +86,7 @@ def test_git_ignores_the_keys_of_the_readme_and_the_tutorial(directory: str) -> 
     run(f"git check-ignore {directory}/certs/ca.key").check_returncode()
 
 
-def test_build_with_an_old_rust_downloads_another_or_names_the_remedy(tmp_path: Path) -> None:
+def test_build_with_an_old_rust_names_the_remedy_if_no_other_can_be_downloaded(tmp_path: Path) -> None:
     for name in ("cargo", "rustc"):
         (tmp_path / name).write_text(f"#!/bin/sh\necho {name} 1.63.0\n")
         (tmp_path / name).chmod(0o755)

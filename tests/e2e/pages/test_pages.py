@@ -23,8 +23,10 @@ FIXTURES: dict[str, Callable[[Path], AbstractContextManager[Reader]]] = {
     "site": partial(open_site_reader, installed=False),
     "production": open_site_reader,
 }
+# The README and the guides to restores and recoveries run the same commands in CI.
+MARKS = {"tutorial": [pytest.mark.long]}
 PAGES = [
-    pytest.param(str(page.relative_to(ROOT)), fixture, id=page.stem)
+    pytest.param(str(page.relative_to(ROOT)), fixture, id=page.stem, marks=MARKS.get(page.stem, []))
     for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
     for fixture in re.findall(r"(?m)^<!-- test: (\w+) -->$", page.read_text())
 ]

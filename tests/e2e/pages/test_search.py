@@ -29,6 +29,7 @@ _QUERIES_BY_PAGE = {
 
 # Beside other tests, a build from nothing takes minutes. So this updates the site of `make docs`, which CI runs first.
 @pytest.mark.timeout(900)
+@pytest.mark.long
 def test_page_is_among_the_first_three_results() -> None:
     chromium = program("chromium", "Debian's package chromium")
     site = ROOT / "build" / "site"

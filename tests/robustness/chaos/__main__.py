@@ -18,7 +18,7 @@ from pathlib import Path
 
 from dev.harness.cluster import use_test_certificate
 from tests.robustness.chaos.backup_site import open_bucket
-from tests.robustness.chaos.faults.schedule import ARCHIVE_FAULTS, FAULTS
+from tests.robustness.chaos.faults.schedule import ARCHIVE_FAULTS, FAULTS, MILDER_FAULTS
 from tests.robustness.chaos.namespaces import NO_NAMESPACES, NamespacesUnavailable, reenter
 from tests.robustness.chaos.network import Network
 from tests.robustness.chaos.recovery_points import create_locked_repository
@@ -40,6 +40,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, default=5, choices=(3, 5, 7))
     parser.add_argument("--keep", type=Path, help="keep data and logs there, also of a clean run")
     parser.add_argument("--faults", default="", help=f"only these, of: {', '.join(FAULTS)}")
+    parser.add_argument("--sample", action="store_true", help=f"leave out: {', '.join(MILDER_FAULTS)}")
     parser.add_argument("--points", type=int, default=200, help="recovery points to check; 0: no archive (200)")
     parser.add_argument("--standby", action="store_true", help="also disturb a standby; add imports, recoveries, undos")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
@@ -50,6 +51,8 @@ def main(arguments: list[str]) -> int:
     options = _parse(arguments)
     only = [name.strip() for name in options.faults.split(",") if name.strip()]
     possible = [name for name in FAULTS if options.points or name not in ARCHIVE_FAULTS]
+    if options.sample:
+        possible = [name for name in possible if name not in MILDER_FAULTS]
     if unknown := [name for name in only if name not in possible]:
         sys.exit(f"no such fault in this run: {', '.join(unknown)}")
     if options.standby and not options.points:

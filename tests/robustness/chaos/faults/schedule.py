@@ -57,6 +57,8 @@ FAULTS: dict[str, Callable[[], Fault]] = {
     **STORE_FAULTS,
     **ARCHIVE_FAULTS,
 }
+# Each of these is a milder form of a fault that hits the leader or all nodes. CI leaves them to the nightly run.
+MILDER_FAULTS = ("kill one", "restart all", "pause one", "lose from one", "lose to one", "slow one", "replace one")
 _SECOND = 0.25
 _IMPATIENT = 0.2
 # Most faults are short, so that a run has many. A few last long enough for connections to time out.

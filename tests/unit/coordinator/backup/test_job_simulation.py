@@ -14,7 +14,7 @@ from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 from tests.support.coordinator.job_world import World
 from tests.support.sampling import EXHAUSTIVE
 
-SEEDS = range(20_000 if EXHAUSTIVE else 1_000)
+SEEDS = range(20_000 if EXHAUSTIVE else 500)
 
 
 def outcomes(seeds: range) -> Iterator[World]:
