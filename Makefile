@@ -154,7 +154,7 @@ test-undos: build group-test ## Compare generated undos and recoveries with a mo
 test-costly-requests: build group-test ## Search for the requests that take the most processor time; MINUTES=2 SEED=7
 	@$(BIN)/python -m tests.robustness.costly_requests --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-TARGETS ?= documents messages patterns
+TARGETS ?= documents messages patterns tables
 FUZZ_SECONDS ?= 300
 FUZZ_COUNTERS := level=3 inline-8bit-counters pc-table trace-compares
 .PHONY: test-fuzz
@@ -162,7 +162,7 @@ test-fuzz: build group-test ## Fuzz the native parsers with libFuzzer; TARGETS=p
 	@test -d build/fuzz/python || $(UV) pip install --quiet --no-deps --target build/fuzz/python atheris==3.0.0
 	@PYO3_PYTHON=$(CURDIR)/$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 $(CARGO) rustc --quiet --release --locked \
 		--features extension-module $(CARGO_MANIFEST) --target-dir build/fuzz -- \
-		-Coverflow-checks -Cpasses=sancov-module $(FUZZ_COUNTERS:%=-Cllvm-args=-sanitizer-coverage-%)
+		--cfg fuzzing -Coverflow-checks -Cpasses=sancov-module $(FUZZ_COUNTERS:%=-Cllvm-args=-sanitizer-coverage-%)
 	@for target in $(TARGETS); do $(BIN)/python -m tests.robustness.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
 
 .PHONY: test-mutants

@@ -156,15 +156,7 @@ class BackupCandidate(Model[backups_pb2.BackupCandidate], message=backups_pb2.Ba
 
 
 class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.BackupReport):
-    """The details of a backup job. The job succeeds when its snapshot is published. The steps in their usual order,
-    each with the condition that it waits for: check the repository is writable choose a replica can be backed up
-    leadership another node is the leader; only if the leader is to be drained acquire the lease on the replica is
-    granted drain the replica reports that it is drained; only if it is to be drained propose the checkpoint command is
-    in the log, which determines the snapshot's log position checkpoint the replica has taken its checkpoint at that log
-    position snapshot the pages are in the repository, and the other replicas are verified fence the lease is renewed
-    once more publish the manifest is in the repository settle it is known whether the manifest was written; only after
-    a failure or a takeover release the lease is released return the replica serves clients A new attempt begins with
-    `check` again.
+    """The details of a backup job. The job succeeds when its snapshot is published.
 
     Attributes:
         request: ``CreateBackupRequest | None``. The request, with the coordinator's defaults filled in. Responses omit
@@ -188,6 +180,8 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         clients: ``ClientImpact | None``. The impact on client latency. Unset until it has been measured.
         data_bytes: ``int``. The size of the databases in the snapshot.
         uploaded_bytes: ``int``. The bytes that were uploaded because the repository did not contain them yet.
+        step_description: ``str``. What the job's current step does, such as "choosing a replica". Empty once the job
+            has finished.
     """
 
     request: CreateBackupRequest | None
@@ -206,6 +200,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     clients: ClientImpact | None
     data_bytes: int
     uploaded_bytes: int
+    step_description: str
 
 
 class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.ChangeLogStatus):

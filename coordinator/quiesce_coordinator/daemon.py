@@ -230,7 +230,12 @@ class RunningCoordinator:
         self._queue = WorkQueue(context)
         start_backup = self._scheduler.start_manual_backup
         self._checks = RepositoryMonitor(context, self._queue, start_backup, throttle, config.scrub_period_ms)
-        self._pruner = Pruner(context, partial(read_majority_clock_ms, self._client.admin), config.garbage_grace_ms)
+        self._pruner = Pruner(
+            context,
+            partial(read_majority_clock_ms, self._client.admin),
+            config.garbage_grace_ms,
+            self._leadership.check_is_leader,
+        )
         self._copier = Copier(context, throttle, self._checks.add_file)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
         self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)

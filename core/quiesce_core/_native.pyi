@@ -1,5 +1,6 @@
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from pathlib import Path
 from typing import Any, final
 
 # Roles use the numeric values of quiesce.v1.NodeRole: 1 is follower, 2 is candidate, and 3 is leader.
@@ -228,6 +229,19 @@ def pack_records_by_id(
     snapshot: object, ids: Iterable[Any], find_key_prefix: Callable[[int], bytes | None], max_bytes: int
 ) -> tuple[bytes, list[Any]] | None: ...
 def pack_records(rows: object, end: bytes, max_records: int, target_bytes: int) -> tuple[bytes, int, bool]: ...
+
+class NeedsRocksDb(Exception): ...
+
+class TableFile:
+    def __init__(self, path: Path) -> None: ...
+
+class UnflushedWrites:
+    def __init__(self, paths: list[Path], family_id: int) -> None: ...
+
+def read_table_page(
+    unflushed: UnflushedWrites, tables: list[TableFile], begin: bytes, end: bytes, max_bytes: int
+) -> tuple[bytes, int] | None: ...
+def segment_digest(segment: bytes) -> bytes: ...
 def next_segment(rows: object, end: bytes, max_bytes: int) -> tuple[bytes, int] | None: ...
 def merge_segments(
     page: int,

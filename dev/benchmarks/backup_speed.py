@@ -9,7 +9,7 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
@@ -40,12 +40,9 @@ async def measure(plan: Plan, directory: Path) -> Findings:
     findings = Findings()
     random = Random(1)
     async with AsyncExitStack() as stack:
-        systems: dict[str, System] = {}
-        for name, create_system in SYSTEMS.items():
-            if name == "quiesce" or name in plan.peers:
-                systems[name] = system = create_system(directory / name)
-                await stack.enter_async_context(system)
-                await system.fill(range(plan.small_records))
+        systems = await _start_systems(stack, plan.peers, directory)
+        for system in systems.values():
+            await system.fill(range(plan.small_records))
         # pgBackRest needs seconds for any backup, so a small one says nothing.
         quick_systems = {name: system for name, system in systems.items() if name != "postgresql"}
         for _ in range(plan.rounds):
@@ -59,6 +56,31 @@ async def measure(plan: Plan, directory: Path) -> Findings:
             await _back_up_changes(systems, choose_changes(plan.records, 0.01, random), findings)
         await _restore_with_index(systems, plan, findings)
     return findings
+
+
+async def measure_full_backups(plan: Plan, directory: Path) -> Findings:
+    """Measure only full backups, at three sizes."""
+    findings = Findings()
+    sizes = {"small": plan.small_records, "medium": plan.medium_records, "huge": plan.huge_records}
+    async with AsyncExitStack() as stack:
+        systems = await _start_systems(stack, {"etcd"}.intersection(plan.peers), directory)
+        stored_records = 0
+        for size, records in sizes.items():
+            for system in systems.values():
+                await system.fill(range(stored_records, records))
+            stored_records = records
+            for _ in range(plan.rounds):
+                for name, system in systems.items():
+                    await _settle()
+                    findings.add(f"{name} {size}", full_s=(await system.back_up(full=True)).seconds)
+    return findings
+
+
+async def _start_systems(stack: AsyncExitStack, peers: Container[str], directory: Path) -> dict[str, System]:
+    systems = {name: SYSTEMS[name](directory / name) for name in SYSTEMS if name == "quiesce" or name in peers}
+    for system in systems.values():
+        await stack.enter_async_context(system)
+    return systems
 
 
 async def _back_up_and_restore(systems: Mapping[str, System], size: str, records: int, findings: Findings) -> None:

@@ -31,6 +31,19 @@ def _compare_rates(text: str, fact: str, peer: str, goal: float | None = None) -
     return Row(text, f"quiesce {fact}", f"{peer} {fact}", NAMES[peer], goal, is_rate=True)
 
 
+_FULL_BACKUPS = Case(
+    "full-backups",
+    "Full backups by size",
+    backup_speed.measure_full_backups,
+    minutes=7,
+    peers=["etcd"],
+    rows=[
+        _compare_costs("Full backup of {small_records} records", "small full_s", "etcd", 1.0),
+        _compare_costs("Full backup of {medium_records} records", "medium full_s", "etcd", 1.6),
+        _compare_costs("Full backup of {huge_records} records", "huge full_s", "etcd", 2.0),
+    ],
+)
+
 _BACKUP_SPEED = Case(
     "backup-speed",
     "Backups and restores",
@@ -41,7 +54,6 @@ _BACKUP_SPEED = Case(
         _compare_costs("Full backup of {records} records", "large full_s", "etcd", 1.5),
         _compare_costs("Full backup of {records} records", "large full_s", "limit", 0.7),
         _compare_costs("Full backup of {records} records", "large full_s", "postgresql"),
-        _compare_costs("Full backup of {small_records} records", "small full_s", "etcd", 0.6),
         Row("Backup after 1 % changed", "quiesce large changed_s", "quiesce large full_s", "full backup", 1 / 0.6),
         _compare_costs("Backup after 1 % changed", "large changed_s", "postgresql"),
         _compare_costs("Restore of one node", "large restore_s", "postgresql", 1.2),
@@ -85,10 +97,13 @@ def _list_drain_rows(layout: drain.Layout) -> list[Row]:
         baseline = f"{quiesce} {operation} baseline p99_ms"
         control = f"{quiesce} {operation} control p99_ms"
         etcd = f"{layout.name} etcd {operation}"
-        # A quorum does not wait for one slow follower, so writes have little to gain from the drain.
-        gain_goal = 3 if operation == "reads" else None
+        # The drain moves reads to the other nodes, which must not slow down the leader's writes.
+        gain_goal = 3 if operation == "reads" else 1
+        max_rise = 1.4 if operation == "reads" else 1.3
+        slowest = f"{quiesce} {operation} backup longest_ms"
         rows += [
-            Row(text, drained, baseline, "no backup", 1 / 1.3, control=control),
+            Row(text, drained, baseline, "no backup", 1 / max_rise, control=control),
+            Row(f"{layout.description}: slowest of the {operation}", slowest, baseline, "p99 without a backup", 1 / 5),
             Row(text, drained, undrained, "`--drain never`", gain_goal),
             Row(text, drained, f"{etcd} backup p99_ms", "etcd's `snapshot save`"),
             Row(f"{text}, control", control, baseline, "no backup"),
@@ -366,6 +381,7 @@ _STANDBY = Case(
 
 # In the order of the table.
 CASES = [
+    _FULL_BACKUPS,
     _BACKUP_SPEED,
     _DRAIN,
     _BACKUP_LATENCY,

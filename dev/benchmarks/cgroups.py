@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from dev.benchmarks.memory_use import list_descendants
 from quiesce_core.base.cgroups import OWN_PROCESS, VERSION_2, list_cgroup_ancestors
 
 # The default of Linux and of Kubernetes. A cgroup that has used up its quota is stopped until the period ends.
@@ -57,9 +58,11 @@ class Container:
     disk: str
 
     def add_process(self, pid: int) -> None:
-        """Move a process into the container, with all its threads. Its later children start there."""
+        """Move a process into the container, with its threads and its descendants. Its later children start there."""
         for cgroup in {self.cpu, self.io}:
-            _write_setting(cgroup, "cgroup.procs", str(pid))
+            # A node's workers are children of its fork server.
+            for member in (pid, *(descendant for descendant, _ in list_descendants(pid))):
+                _write_setting(cgroup, "cgroup.procs", str(member))
 
     def set_limits(self, limits: Limits) -> None:
         """Replace the limits.

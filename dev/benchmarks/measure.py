@@ -35,6 +35,8 @@ class Plan:
     profiles: Path | None = None
     records: int = 1_000_000
     small_records: int = 100_000
+    medium_records: int = 500_000
+    huge_records: int = 2_000_000
     # Under the limits of the case `drain`, a backup takes several times as long.
     drain_records: int = 200_000
     rounds: int = 5
@@ -65,6 +67,7 @@ class Plan:
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=4_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
     series_backups=2, series_records=3_000, slow_link_mb=1, fast_link_mb=20, interrupted_mb=100,
+    medium_records=2_000, huge_records=4_000,
     hub_edges=400, hub_neighbours=200, concurrent_edges=32, bulk_edges=200, logged_edges=100,
 )  # fmt: skip
 

@@ -66,10 +66,10 @@ _SAVE_INTERVAL_S = 2.0
 # Each process has the first role whose text is in its command line.
 _ROLES = {
     " node ": "node",
-    "run_drill_node": "node",
+    "drill node": "node",
     " coordinator ": "coordinator",
-    "quiesce_node.worker": "worker",
-    "quiesce_node.index_build": "worker",
+    " worker": "worker",
+    "index sorter": "worker",
     "process_pool": "worker",
 }
 _TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()

@@ -75,5 +75,5 @@ def wait_until_restorable(cluster: Cluster) -> ArchiveStatus:
 
 def find_archiver(coordinator: Daemon) -> int | None:
     """Return the process id of a coordinator's archiver, or of the archive follower on a standby."""
-    pids = coordinator.find_children("run_archiver") or coordinator.find_children("run_follower")
+    pids = coordinator.find_children("archiver") or coordinator.find_children("archive follower")
     return pids[0] if pids else None

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from dev.harness.launcher import Forked, Launcher, needs_own_session
+from dev.harness.launcher import Forked, Launcher
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce.errors import ErrorKind
@@ -101,7 +101,6 @@ class Daemon:
                 stderr=subprocess.STDOUT,
                 cwd=self._directory,
                 env=environment,
-                start_new_session=self.launcher is not None and needs_own_session(self.arguments),
             )
 
     @property
@@ -129,7 +128,7 @@ class Daemon:
         return False
 
     def find_children(self, text: str) -> list[int]:
-        """Return the ids of its children whose command lines contain `text`, also if a launcher has forked them."""
+        """Return the ids of its children whose titles contain `text`, such as the name of a `ChildProgram`."""
         return list(_find_descendants(self.pid, text))
 
     def resume(self) -> None:

@@ -3,14 +3,12 @@
 Imports take most of the time of a short process, and the scenario tests start more than a thousand. So one process
 imports all modules, and forks each command from there. Run as a program, this module is that process.
 
-Each daemon gets a copy of the launcher, which forks its children (`forked_children.py`). Real starts are covered by the
-tests of `quiesce up`, the integration tests, the chaos test and the demo.
+Real starts are covered by the tests of `quiesce up`, the integration tests, the chaos test and the demo.
 """
 
 from __future__ import annotations
 
 import array
-import contextlib
 import ctypes
 import importlib
 import json
@@ -31,25 +29,18 @@ from typing import IO, Any
 
 from botocore import UNSIGNED
 from botocore.config import Config
+from setproctitle import setproctitle
 
 import quiesce_cli.children
 import quiesce_cli.terminal.commands
-from dev.harness.forked_children import fork_children_with
 from dev.harness.paths import ROOT
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_cli.__main__ import main
 from quiesce_core.base import failpoints
 from quiesce_core.base.imports import freeze_imports
-from quiesce_core.daemon import child_main
 from quiesce_core.repository.storage.bucket_connection import get_api_session
 from quiesce_node.store import engine
 
-# With this variable, a forked process and its workers keep their priority. On a busy machine, a worker at idle priority
-# stands still for ten seconds and more, which a test with shorter timeouts would take for a hang.
-KEEP_PRIORITY_VARIABLE = "TEST_KEEP_PRIORITY"
-# With this variable, a daemon starts its children itself. A forked child always dies with its daemon, because its
-# launcher does, so tests of that behaviour need real children.
-REAL_CHILDREN_VARIABLE = "TEST_REAL_CHILDREN"
 # The total size of a forked node's memtables in bytes. No setting makes them small on a large disk.
 MEMTABLE_VARIABLE = "TEST_MEMTABLE_BYTES"
 # The modules that commands and daemons import late, or only in their children.
@@ -65,24 +56,14 @@ _LATE_MODULES = (
     "quiesce_node.scrub.worker",
     "quiesce_node.worker.programs",
 )
-# An unused argument of the launcher. It reserves the memory for the command lines of forked processes.
-_COMMAND_LINE_PADDING = " " * 200
 _REQUEST_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
-
-
-def needs_own_session(arguments: Sequence[str]) -> bool:
-    """Return whether a command needs its own share of the processors (sched(7), autogroup).
-
-    A coordinator has low priority. Beside the busy processes of tests, it would starve until it loses its lease.
-    """
-    return "coordinator" in arguments[:1]
 
 
 class Forked:
     """A process made by the launcher, with the methods of `subprocess.Popen` that the tests use."""
 
-    def __init__(self, launcher: LauncherClient, pid: int) -> None:
+    def __init__(self, launcher: Launcher, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
         self._launcher = launcher
@@ -108,54 +89,17 @@ class Forked:
         return self.returncode
 
 
-class LauncherClient:
-    """The connection to a process that forks on request."""
-
-    def __init__(self, connection: socket.socket) -> None:
-        self._socket = connection
-        self._lock = threading.Lock()
-
-    def start(
-        self,
-        arguments: Sequence[str],
-        environment: Mapping[str, str],
-        output: IO[Any],
-        errors: IO[Any],
-        script: IO[Any] | None = None,
-        directory: Path = ROOT,
-        *,
-        new_session: bool = False,
-        umask: int | None = None,
-    ) -> Forked:
-        """Start `quiesce ARGUMENTS` in `directory`, with `script` on its standard input."""
-        request = {
-            "arguments": list(arguments),
-            "environment": dict(environment),
-            "directory": str(directory),
-            "new_session": new_session or needs_own_session(arguments),
-            "umask": umask,
-        }
-        files = [output, errors, *([script] if script else [])]
-        return Forked(self, self.ask(request, *(file.fileno() for file in files)))
-
-    def ask(self, request: dict[str, Any], *descriptors: int) -> Any:
-        with self._lock:
-            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
-            self._socket.sendmsg([json.dumps(request).encode()], rights)
-            return json.loads(self._socket.recv(_REQUEST_BYTES))
-
-
-class Launcher(LauncherClient):
+class Launcher:
     """The process that forks commands. It ends with the process that made it, and so does all that it forked."""
 
     def __init__(self) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        super().__init__(ours)
-        self._preloaded_libraries = os.environ.get("LD_PRELOAD")
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._lock = threading.Lock()
+        self._startup_variables = _select_startup_variables(os.environ)
         with theirs:
-            command = [sys.executable, "-m", "dev.harness.launcher", str(theirs.fileno()), _COMMAND_LINE_PADDING]
-            # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
-            # all the time from the workers of a backup, which have idle priority.
+            command = [sys.executable, "-m", "dev.harness.launcher", str(theirs.fileno())]
+            # Linux shares the processors between sessions. With its own session, a scenario is not slowed down by
+            # the number of processes that other scenarios run.
             self._process = subprocess.Popen(
                 command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
             )
@@ -166,7 +110,31 @@ class Launcher(LauncherClient):
 
     def can_start(self, environment: Mapping[str, str]) -> bool:
         """Return whether a forked process behaves like one that has started with this environment."""
-        return sys.platform == "linux" and environment.get("LD_PRELOAD") == self._preloaded_libraries
+        return sys.platform == "linux" and _select_startup_variables(environment) == self._startup_variables
+
+    def start(
+        self,
+        arguments: Sequence[str],
+        environment: Mapping[str, str],
+        output: IO[Any],
+        errors: IO[Any],
+        script: IO[Any] | None = None,
+        directory: Path = ROOT,
+    ) -> Forked:
+        """Start `quiesce ARGUMENTS` in `directory`, with `script` on its standard input."""
+        request = {
+            "arguments": list(arguments),
+            "environment": dict(environment),
+            "directory": str(directory),
+        }
+        files = [output, errors, *([script] if script else [])]
+        return Forked(self, self.ask(request, *(file.fileno() for file in files)))
+
+    def ask(self, request: dict[str, Any], *descriptors: int) -> Any:
+        with self._lock:
+            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
+            self._socket.sendmsg([json.dumps(request).encode()], rights)
+            return json.loads(self._socket.recv(_REQUEST_BYTES))
 
     def close(self) -> None:
         self._socket.close()
@@ -186,15 +154,6 @@ def _warm_up() -> None:
     get_api_session().create_client("s3", region_name="us-east-1", config=Config(signature_version=UNSIGNED))
 
 
-def _set_command_line(arguments: Sequence[str]) -> None:
-    """Overwrite the command line that /proc and `ps` show, as setproctitle(3) does."""
-    # `arg_start` and `arg_end` of proc_pid_stat(5).
-    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
-    size = end - start
-    command_line = b"\0".join(map(os.fsencode, arguments))[: size - 1]
-    ctypes.memmove(start, command_line.ljust(size, b"\0"), size)
-
-
 def _set_environment(environment: Mapping[str, str]) -> None:
     """Replace the environment, also for the modules that have already read it."""
     os.environ.clear()
@@ -204,8 +163,9 @@ def _set_environment(environment: Mapping[str, str]) -> None:
         importlib.reload(failpoints)
 
 
-def _get_python_variables() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if name.startswith("PYTHON")}
+def _select_startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that only a new interpreter reads. Tests plant code through them."""
+    return {name: value for name, value in environment.items() if name in ("LD_PRELOAD", "PYTHONPATH")}
 
 
 def _serve(requests: socket.socket) -> list[str] | None:
@@ -226,47 +186,16 @@ def _serve(requests: socket.socket) -> list[str] | None:
             if os.getppid() != this:
                 os._exit(1)
             requests.close()
-            if request["new_session"]:
-                os.setsid()
-            if request["umask"] is not None:
-                os.umask(request["umask"])
             for number, descriptor in zip((1, 2, 0), descriptors, strict=False):
                 os.dup2(descriptor, number)
                 os.close(descriptor)
-            _set_command_line(["quiesce", *request["arguments"]])
+            setproctitle(" ".join(["quiesce", *request["arguments"]]))
             _set_environment(request["environment"])
             os.chdir(request["directory"])
             return list(request["arguments"])
         for descriptor in descriptors:
             os.close(descriptor)
         requests.send(json.dumps(child).encode())
-
-
-def _start_child_launcher() -> None:
-    """Give this daemon a launcher for its children. It must be forked now, before the daemon has threads."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    if launcher_pid := os.fork():
-        theirs.close()
-        fork_children_with(LauncherClient(ours), launcher_pid)
-        return
-    ours.close()
-    _set_command_line(["launcher of children"])
-    # The end of the daemon closes the socket. Then this process ends, and the system kills its children.
-    with contextlib.suppress(ConnectionError):
-        if (arguments := _serve(theirs)) is not None:
-            sys.argv = [child_main.__name__, *arguments]
-            child_main.main()
-    os._exit(0)
-
-
-def _ignore_priority_changes() -> None:
-    def refuse_idle_priority(*_: object) -> None:
-        raise PermissionError
-
-    # If a node believed that its worker has idle priority, it would replace the worker when the machine is busy.
-    os.sched_setscheduler = refuse_idle_priority
-    for name in ("setpriority", "nice"):
-        setattr(os, name, lambda *_: 0)
 
 
 if __name__ == "__main__":
@@ -278,16 +207,9 @@ if __name__ == "__main__":
     # Otherwise the garbage collection in each forked process copies the memory of all modules.
     with freeze_imports():
         _warm_up()
-    launcher_variables = _get_python_variables()
     command = _serve(socket.socket(fileno=int(sys.argv[1])))
     if command is not None:
         sys.argv = ["quiesce", *command]
-        if KEEP_PRIORITY_VARIABLE in os.environ:
-            _ignore_priority_changes()
         if MEMTABLE_VARIABLE in os.environ:
             engine.MEMTABLE_BYTES = int(os.environ[MEMTABLE_VARIABLE])
-        # Tests plant code in children through PYTHONPATH, which only a new interpreter reads.
-        needs_real_children = REAL_CHILDREN_VARIABLE in os.environ or _get_python_variables() != launcher_variables
-        if command[:1] in (["node"], ["coordinator"]) and not needs_real_children:
-            _start_child_launcher()
         main()

@@ -457,7 +457,6 @@ class RunningNode:
             proposals=self._proposals,
             leadership=self._leadership,
             set_health=self._set_health,
-            on_soft_drain=self._workers.start_snapshot_worker_early,
         )
         self._create_disk_upkeep()
         self._node_service = self._create_node_service()

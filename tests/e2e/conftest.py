@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster, set_variables, use_test_certificate, without_test_certificate
+from dev.harness.cluster import STABLE_LEADER, Cluster, use_test_certificate, without_test_certificate
 from dev.harness.daemon import Daemon
-from dev.harness.launcher import REAL_CHILDREN_VARIABLE, Launcher
+from dev.harness.launcher import Launcher
 from quiesce import Client
 from quiesce.limits import CHANNEL_OPTIONS
 from tests.support.e2e.people import DATABASE, make_database
@@ -47,13 +47,6 @@ def patient_connections() -> Iterator[None]:
     """Tests make many single calls on new connections. On a busy machine, the usual second to connect is too short."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", PATIENT_OPTIONS)
-        yield
-
-
-@pytest.fixture(scope="module")
-def real_children() -> Iterator[None]:
-    """Daemons start their children as in production, instead of having them forked."""
-    with set_variables(**{REAL_CHILDREN_VARIABLE: "1"}):
         yield
 
 

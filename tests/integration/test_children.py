@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
+import shutil
+import signal
 import subprocess
 import sys
 from dataclasses import replace
@@ -37,6 +40,7 @@ from quiesce_node.scrub.progress import ScrubPosition, ScrubTask
 from quiesce_node.scrub.scheduler import SCRUB
 from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION
 from tests.support.children import is_dead
+from tests.support.cleanup import set_python_path
 from tests.support.nodes.snapshots import build_worker_task
 
 pytestmark = pytest.mark.extended
@@ -77,7 +81,7 @@ CODE = ChildProgram("code", "tests.support.children:run_code", str)
 @pytest.fixture(autouse=True)
 def _children_import_from_the_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "site").mkdir()
-    monkeypatch.setenv("PYTHONPATH", f"{tmp_path / 'site'}:{ROOT}")
+    set_python_path(monkeypatch, tmp_path / "site", ROOT)
 
 
 def test_every_kind_of_child_is_listed() -> None:
@@ -184,6 +188,51 @@ def test_child_dies_with_its_daemon() -> None:
     until(lambda: is_dead(pid))
 
 
-def test_child_does_not_start_without_its_daemon() -> None:
-    command = [sys.executable, "-m", "quiesce_core.daemon.child_main", *CODE.entry.split(":"), "0", str(1 << 32)]
-    assert subprocess.check_output(command, input=b'"pass"\n') == b""
+REPORT_SERVER = "import os, time; parent.report(str(os.getppid()))"
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+async def test_dead_or_hung_fork_server_is_replaced(fault: signal.Signals, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with run_child(CODE, f"{REPORT_SERVER}; time.sleep(600)", silence_s=60) as child:
+        server_pid = await anext(child)
+        os.kill(int(server_pid), fault)
+        monkeypatch.setattr(children, "FORK_TIMEOUT_S", 15)
+        first, second = await asyncio.gather(collect_reports(REPORT_SERVER), collect_reports(REPORT_SERVER))
+        assert first == second != [server_pid]
+        with pytest.raises(ChildFailed, match="SIGKILL"):
+            await child.wait()
+    assert is_dead(int(server_pid))
+
+
+async def test_start_runs_no_fork_hook_and_repeats_no_import() -> None:
+    forks: list[bool] = []
+    os.register_at_fork(before=lambda: forks.append(True))
+    async with run_child(CODE, "", silence_s=60, preloaded_modules=["colorsys"]) as child:
+        await child.wait()
+    assert await collect_reports("import sys; parent.report(sys.modules['colorsys'].__name__)") == ["colorsys"]
+    assert forks == []
+
+
+async def test_child_has_its_own_priority_environment_and_sockets(tmp_path: Path) -> None:
+    code = """
+import os, tempfile, time
+parent.report(f"{os.nice(0)} {tempfile.gettempdir()} {len(os.listdir('/proc/self/fd'))}")
+time.sleep(600)
+"""
+    async with (
+        run_child(replace(CODE, nice=0), code, silence_s=60) as first,
+        run_child(replace(CODE, nice=3), code, silence_s=60, directory=tmp_path) as second,
+    ):
+        nice, _, descriptor_count = (await anext(first)).split()
+        assert await anext(second) == f"{min(int(nice) + 3, 19)} {tmp_path} {descriptor_count}"
+
+
+async def test_child_is_a_new_interpreter_after_a_package_upgrade(tmp_path: Path) -> None:
+    # The fork server gets a copy of the package, whose files this test can replace.
+    package = shutil.copytree(ROOT / "core/quiesce_core", tmp_path / "site/quiesce_core")
+    code = "import quiesce_core; parent.report(quiesce_core.__doc__)"
+    assert await collect_reports(code) != ["upgraded"]
+    (package / "__init__.py").write_text("'upgraded'")
+    for path in package.rglob("*.py"):
+        path.touch()
+    assert await collect_reports(code) == ["upgraded"]

@@ -22,10 +22,6 @@ def report_clients(task: Path, parent: Parent[bool]) -> None:
             time.sleep(0.01)
 
 
-def list_children(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
 def is_dead(pid: int) -> bool:
     try:
         return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()

@@ -2,8 +2,12 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
+import structlog
+
+from quiesce_core.daemon.fork_server import fork_server
 
 _running_test: ExitStack | None = None
 
@@ -14,10 +18,19 @@ def call_after_test(close: Callable[[], object]) -> None:
         _running_test.callback(close)
 
 
+def set_python_path(monkeypatch: pytest.MonkeyPatch, *directories: Path) -> None:
+    """Let the children of this process import from `directories` during the test. That needs a new fork server."""
+    monkeypatch.setenv("PYTHONPATH", ":".join(map(str, directories)))
+    fork_server.stop()
+    call_after_test(fork_server.stop)
+
+
 @pytest.fixture(autouse=True)
 def _clean_up(memory_directory: object) -> Iterator[None]:
     """Depends on `memory_directory`, so that stores are closed before their files are deleted."""
     global _running_test
     with ExitStack() as _running_test:
+        # A test that starts a daemon in this process changes the log level.
+        _running_test.callback(structlog.configure, **structlog.get_config())
         yield
         _running_test = None

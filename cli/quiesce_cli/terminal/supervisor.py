@@ -66,7 +66,7 @@ class Supervisor:
         while not self._stop_requested.is_set():
             started_s = clock()
             # A separate process group shields the child from Ctrl-C, so that the supervisor can stop the children in
-            # order. The child stays in our session, because Linux may ignore a worker's idle priority across sessions.
+            # order. The child stays in our session, because Linux may ignore a worker's low priority across sessions.
             child = await ChildCommand.spawn(
                 self._commands[name], log_path=self._log_directory / f"{name}.log", process_group=0
             )

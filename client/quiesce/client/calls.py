@@ -158,7 +158,9 @@ class CallDispatcher:
                 except QuiesceError as error:
                     await self._prepare_retry_or_raise(attempts, address, error)
                 else:
-                    self.router.handle_event(NodeResponded(address), time.monotonic())
+                    now_s = time.monotonic()
+                    read_s = now_s - attempts.started_s if target is RoutingTarget.SERVING else 0.0
+                    self.router.handle_event(NodeResponded(address, read_s), now_s)
                     return response
         finally:
             slots.release()
@@ -179,7 +181,7 @@ class CallDispatcher:
         await self.discovery.wait_for_members(attempts)
         self.discovery.refresh_members_if_stale()
         while True:
-            address = await self._choose_next_node(target, attempts)
+            address = await self._choose_next_node(target, attempts, is_stream=True)
             self._bind_attempt_to_cluster(attempts, request)
             first_timeout_s = attempts.start_attempt(time.monotonic())
             responses = self.connections.read_stream(
@@ -257,10 +259,10 @@ class CallDispatcher:
             attempts.cluster_id, deadline_s, expects_promotion=is_error(refusal, *_ROLE_REFUSALS)
         )
 
-    async def _choose_next_node(self, target: RoutingTarget, attempts: RetryState) -> str:
+    async def _choose_next_node(self, target: RoutingTarget, attempts: RetryState, *, is_stream: bool = False) -> str:
         """Return the address for the next attempt. Back off first if every node was already tried in this round."""
         is_first_read = target is RoutingTarget.SERVING and not attempts.tried_in_round
-        if is_first_read:
+        if is_first_read and not is_stream:
             address = self._choose_node_for_read_batch()
         else:
             address = self.router.choose_node(target, time.monotonic(), attempts.tried_in_round)
@@ -285,7 +287,7 @@ class CallDispatcher:
     def _choose_node_for_read_batch(self) -> str | None:
         """Choose the node for a read. Reads that are queued together go to the same node, so they can share a call."""
         if self._batch_address is None or not self.connections.read_batcher.has_pending:
-            self._batch_address = self.router.choose_node(RoutingTarget.SERVING, time.monotonic())
+            self._batch_address = self.router.choose_node(RoutingTarget.SERVING, time.monotonic(), is_short_read=True)
         return self._batch_address
 
     def handle_failed_attempt(
@@ -574,12 +576,17 @@ class Discovery:
         self._drain_known = asyncio.Event()
         self._refreshed_s = 0.0
         self._last_used_s = 0.0
-        self._has_members = False
+        self._members: node_pb2.MemberList | None = None
+        self._members_s = 0.0
 
     @property
     def cluster_id(self) -> str | None:
         """The id of the cluster that receives the calls, or None until its members are known."""
-        return self._connections.cluster_id if self._has_members else None
+        return self._connections.cluster_id if self._members is not None else None
+
+    def get_recent_members(self) -> node_pb2.MemberList | None:
+        """Return the member list if a node has reported it within the last REFRESH_S."""
+        return self._members if time.monotonic() - self._members_s < REFRESH_S else None
 
     async def wait_for_members(self, attempts: RetryState) -> None:
         """Make sure that the router knows the members and the drained node before a call is routed.
@@ -750,9 +757,10 @@ class Discovery:
         """
         if self.cluster_id is None:
             self._connections.set_cluster_id(member_list.cluster_id)
-            self._has_members = True
         elif member_list.cluster_id != self.cluster_id:
             raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
+        self._members = member_list
+        self._members_s = time.monotonic()
         members = tuple((member.node_id, member.address) for member in member_list.members)
         self._refreshed_s = time.monotonic()
         self._router.handle_event(

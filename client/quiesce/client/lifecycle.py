@@ -67,6 +67,8 @@ class ProcessState:
         self.is_exiting = False
         # The process that started gRPC. Some servers fork without running Python's hooks, so only the PID is reliable.
         self._owner_pid: int | None = None
+        # If only a server or another library uses gRPC, the hooks must not try to stop it.
+        self._has_used_client = False
         self._shutdown_wait_s = _SHUTDOWN_WAIT_S
         # Not a WeakSet, which cannot be copied while another thread adds to it.
         self._users: set[weakref.ref[GrpcUser]] = set()
@@ -83,6 +85,7 @@ class ProcessState:
     def add_user(self, user: GrpcUser) -> None:
         """Record that `user` is about to use gRPC."""
         self._users.add(weakref.ref(user, self._users.discard))
+        self._has_used_client = True
         self._owner_pid = os.getpid()
 
     def remove_user(self, user: GrpcUser) -> None:
@@ -98,7 +101,7 @@ class ProcessState:
         self.fork_lock.acquire()
         if self.is_grpc_inherited():
             return
-        if self._owner_pid is not None:
+        if self._has_used_client and self._owner_pid is not None:
             if not self._wait_until_idle():
                 return
             earlier_threads = set(threading.enumerate())
@@ -131,7 +134,8 @@ class ProcessState:
             return
         with self.fork_lock:
             self.is_exiting = True
-        self._stop_grpc()
+        if self._has_used_client:
+            self._stop_grpc()
 
     def _list_users(self) -> list[GrpcUser]:
         return [user for reference in self._users.copy() if (user := reference()) is not None]

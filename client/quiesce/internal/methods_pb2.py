@@ -18,7 +18,7 @@ class ChangeLog:
     WatchAll = RpcMethod("quiesce.internal.v1.ChangeLog.WatchAll", changes_pb2.WatchRequest, changes_pb2.WatchResponse)
     ConfirmChanges = RpcMethod("quiesce.internal.v1.ChangeLog.ConfirmChanges", change_log_pb2.ConfirmChangesRequest, change_log_pb2.ConfirmChangesResponse)
     GetChangeLog = RpcMethod("quiesce.internal.v1.ChangeLog.GetChangeLog", change_log_pb2.GetChangeLogRequest, change_log_pb2.GetChangeLogResponse)
-    GetDocumentsDigest = RpcMethod("quiesce.internal.v1.ChangeLog.GetDocumentsDigest", change_log_pb2.GetDocumentsDigestRequest, change_log_pb2.GetDocumentsDigestResponse)
+    GetSystemState = RpcMethod("quiesce.internal.v1.ChangeLog.GetSystemState", change_log_pb2.GetSystemStateRequest, change_log_pb2.SystemState)
     SetChangeLog = RpcMethod("quiesce.internal.v1.ChangeLog.SetChangeLog", change_log_pb2.SetChangeLogRequest, changes_pb2.ChangeLogStatus)
     ReportArchived = RpcMethod("quiesce.internal.v1.ChangeLog.ReportArchived", change_log_pb2.ReportArchivedRequest, changes_pb2.ChangeLogStatus)
     GetReplication = RpcMethod("quiesce.internal.v1.ChangeLog.GetReplication", change_log_pb2.GetReplicationRequest, changes_pb2.Replication)
@@ -32,7 +32,6 @@ class Checkpoints:
     TakeSnapshot = RpcMethod("quiesce.internal.v1.Checkpoints.TakeSnapshot", checkpoints_pb2.TakeSnapshotRequest, checkpoints_pb2.SnapshotProgress)
     ComputeContentId = RpcMethod("quiesce.internal.v1.Checkpoints.ComputeContentId", checkpoints_pb2.ComputeContentIdRequest, checkpoints_pb2.ContentIdProgress)
     RecordVerification = RpcMethod("quiesce.internal.v1.Checkpoints.RecordVerification", checkpoints_pb2.RecordVerificationRequest, checkpoints_pb2.RecordVerificationResponse)
-    DeleteCheckpoint = RpcMethod("quiesce.internal.v1.Checkpoints.DeleteCheckpoint", checkpoints_pb2.DeleteCheckpointRequest, checkpoints_pb2.DeleteCheckpointResponse)
     GetClientLatency = RpcMethod("quiesce.internal.v1.Checkpoints.GetClientLatency", checkpoints_pb2.GetClientLatencyRequest, checkpoints_pb2.GetClientLatencyResponse)
 
 

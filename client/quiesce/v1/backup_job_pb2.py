@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/backup_job.proto\x12\nquiesce.v1\"\xa9\x03\n\x0c\x42\x61\x63kupReport\x12\x30\n\x07request\x18\x01 \x01(\x0b\x32\x1f.quiesce.v1.CreateBackupRequest\x12\x12\n\nmanual_run\x18\x02 \x01(\x08\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t\x12\x10\n\x08replicas\x18\x07 \x01(\r\x12\x17\n\x0f\x63onfirmed_nodes\x18\x08 \x03(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\t \x03(\x04\x12\x14\n\x0c\x66\x61iled_nodes\x18\n \x03(\x04\x12\x17\n\x0f\x66\x61iled_attempts\x18\x0b \x01(\r\x12,\n\x0bpublication\x18\x0c \x01(\x0e\x32\x17.quiesce.v1.Publication\x12\x15\n\rreread_reason\x18\r \x01(\t\x12)\n\x07\x63lients\x18\x0e \x01(\x0b\x32\x18.quiesce.v1.ClientImpact\x12\x12\n\ndata_bytes\x18\x0f \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x10 \x01(\x04\"\xe6\x01\n\x13\x43reateBackupRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tdatabases\x18\x02 \x03(\t\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x10\n\x08lease_ms\x18\x04 \x01(\x04\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x12\n\ncluster_id\x18< \x01(\t\x12\x19\n\x11\x63reate_repository\x18> \x01(\x08\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\x12\x12\n\nrequest_id\x18= \x01(\t\"\x8a\x01\n\x0c\x43lientImpact\x12&\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12&\n\x06\x64uring\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12*\n\x08timeline\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.LatencyPoint\"J\n\x0cLatencyPoint\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x02 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x03 \x01(\x04\"\x96\x01\n\nClientWait\x12\x0f\n\x07seconds\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x14\n\x0creads_p50_us\x18\x03 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x04 \x01(\x04\x12\x0e\n\x06writes\x18\x05 \x01(\x04\x12\x15\n\rwrites_p50_us\x18\x06 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x07 \x01(\x04*Q\n\x05\x44rain\x12\x15\n\x11\x44RAIN_UNSPECIFIED\x10\x00\x12\x0e\n\nDRAIN_AUTO\x10\x01\x12\x10\n\x0c\x44RAIN_ALWAYS\x10\x02\x12\x0f\n\x0b\x44RAIN_NEVER\x10\x03*Z\n\x0bPublication\x12\x1b\n\x17PUBLICATION_UNSPECIFIED\x10\x00\x12\x18\n\x14PUBLICATION_IN_DOUBT\x10\x01\x12\x14\n\x10PUBLICATION_DONE\x10\x02\x42@\n\nquiesce.v1B\x0e\x42\x61\x63kupJobProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/backup_job.proto\x12\nquiesce.v1\"\xc3\x03\n\x0c\x42\x61\x63kupReport\x12\x30\n\x07request\x18\x01 \x01(\x0b\x32\x1f.quiesce.v1.CreateBackupRequest\x12\x12\n\nmanual_run\x18\x02 \x01(\x08\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t\x12\x10\n\x08replicas\x18\x07 \x01(\r\x12\x17\n\x0f\x63onfirmed_nodes\x18\x08 \x03(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\t \x03(\x04\x12\x14\n\x0c\x66\x61iled_nodes\x18\n \x03(\x04\x12\x17\n\x0f\x66\x61iled_attempts\x18\x0b \x01(\r\x12,\n\x0bpublication\x18\x0c \x01(\x0e\x32\x17.quiesce.v1.Publication\x12\x15\n\rreread_reason\x18\r \x01(\t\x12)\n\x07\x63lients\x18\x0e \x01(\x0b\x32\x18.quiesce.v1.ClientImpact\x12\x12\n\ndata_bytes\x18\x0f \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x10 \x01(\x04\x12\x18\n\x10step_description\x18\x11 \x01(\t\"\xe6\x01\n\x13\x43reateBackupRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tdatabases\x18\x02 \x03(\t\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x10\n\x08lease_ms\x18\x04 \x01(\x04\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x12\n\ncluster_id\x18< \x01(\t\x12\x19\n\x11\x63reate_repository\x18> \x01(\x08\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\x12\x12\n\nrequest_id\x18= \x01(\t\"\x8a\x01\n\x0c\x43lientImpact\x12&\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12&\n\x06\x64uring\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12*\n\x08timeline\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.LatencyPoint\"J\n\x0cLatencyPoint\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x02 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x03 \x01(\x04\"\x96\x01\n\nClientWait\x12\x0f\n\x07seconds\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x14\n\x0creads_p50_us\x18\x03 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x04 \x01(\x04\x12\x0e\n\x06writes\x18\x05 \x01(\x04\x12\x15\n\rwrites_p50_us\x18\x06 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x07 \x01(\x04*Q\n\x05\x44rain\x12\x15\n\x11\x44RAIN_UNSPECIFIED\x10\x00\x12\x0e\n\nDRAIN_AUTO\x10\x01\x12\x10\n\x0c\x44RAIN_ALWAYS\x10\x02\x12\x0f\n\x0b\x44RAIN_NEVER\x10\x03*Z\n\x0bPublication\x12\x1b\n\x17PUBLICATION_UNSPECIFIED\x10\x00\x12\x18\n\x14PUBLICATION_IN_DOUBT\x10\x01\x12\x14\n\x10PUBLICATION_DONE\x10\x02\x42@\n\nquiesce.v1B\x0e\x42\x61\x63kupJobProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,18 +32,18 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.backup_job_pb2',
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\016BackupJobProtoP\001Z example.com/quiesce/v1;quiescev1'
-  _globals['_DRAIN']._serialized_start=1074
-  _globals['_DRAIN']._serialized_end=1155
-  _globals['_PUBLICATION']._serialized_start=1157
-  _globals['_PUBLICATION']._serialized_end=1247
+  _globals['_DRAIN']._serialized_start=1100
+  _globals['_DRAIN']._serialized_end=1181
+  _globals['_PUBLICATION']._serialized_start=1183
+  _globals['_PUBLICATION']._serialized_end=1273
   _globals['_BACKUPREPORT']._serialized_start=44
-  _globals['_BACKUPREPORT']._serialized_end=469
-  _globals['_CREATEBACKUPREQUEST']._serialized_start=472
-  _globals['_CREATEBACKUPREQUEST']._serialized_end=702
-  _globals['_CLIENTIMPACT']._serialized_start=705
-  _globals['_CLIENTIMPACT']._serialized_end=843
-  _globals['_LATENCYPOINT']._serialized_start=845
-  _globals['_LATENCYPOINT']._serialized_end=919
-  _globals['_CLIENTWAIT']._serialized_start=922
-  _globals['_CLIENTWAIT']._serialized_end=1072
+  _globals['_BACKUPREPORT']._serialized_end=495
+  _globals['_CREATEBACKUPREQUEST']._serialized_start=498
+  _globals['_CREATEBACKUPREQUEST']._serialized_end=728
+  _globals['_CLIENTIMPACT']._serialized_start=731
+  _globals['_CLIENTIMPACT']._serialized_end=869
+  _globals['_LATENCYPOINT']._serialized_start=871
+  _globals['_LATENCYPOINT']._serialized_end=945
+  _globals['_CLIENTWAIT']._serialized_start=948
+  _globals['_CLIENTWAIT']._serialized_end=1098
 # @@protoc_insertion_point(module_scope)

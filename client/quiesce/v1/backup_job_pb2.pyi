@@ -69,24 +69,7 @@ Global___Publication: _TypeAlias = Publication  # noqa: Y015
 
 @_typing.final
 class BackupReport(_message.Message):
-    """The details of a backup job. The job succeeds when its snapshot is published.
-
-    The steps in their usual order, each with the condition that it waits for:
-      check       the repository is writable
-      choose      a replica can be backed up
-      leadership  another node is the leader; only if the leader is to be drained
-      acquire     the lease on the replica is granted
-      drain       the replica reports that it is drained; only if it is to be drained
-      propose     the checkpoint command is in the log, which determines the snapshot's log position
-      checkpoint  the replica has taken its checkpoint at that log position
-      snapshot    the pages are in the repository, and the other replicas are verified
-      fence       the lease is renewed once more
-      publish     the manifest is in the repository
-      settle      it is known whether the manifest was written; only after a failure or a takeover
-      release     the lease is released
-      return      the replica serves clients
-    A new attempt begins with `check` again.
-    """
+    """The details of a backup job. The job succeeds when its snapshot is published."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -106,6 +89,7 @@ class BackupReport(_message.Message):
     CLIENTS_FIELD_NUMBER: _builtins.int
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
+    STEP_DESCRIPTION_FIELD_NUMBER: _builtins.int
     manual_run: _builtins.bool
     """Whether an operator started this policy run manually."""
     node_id: _builtins.int
@@ -128,6 +112,8 @@ class BackupReport(_message.Message):
     """The size of the databases in the snapshot."""
     uploaded_bytes: _builtins.int
     """The bytes that were uploaded because the repository did not contain them yet."""
+    step_description: _builtins.str
+    """What the job's current step does, such as "choosing a replica". Empty once the job has finished."""
     @_builtins.property
     def request(self) -> Global___CreateBackupRequest:
         """The request, with the coordinator's defaults filled in. Responses omit `databases`."""
@@ -167,10 +153,11 @@ class BackupReport(_message.Message):
         clients: Global___ClientImpact | None = ...,
         data_bytes: _builtins.int = ...,
         uploaded_bytes: _builtins.int = ...,
+        step_description: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "manual_run", b"manual_run", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "reread_reason", b"reread_reason", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "manual_run", b"manual_run", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "reread_reason", b"reread_reason", "step_description", b"step_description", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,6 +38,7 @@ from quiesce.v1.jobs_pb2 import (
 )
 from quiesce_coordinator.api.job_streams import ProgressMessages
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
+from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
 from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
@@ -48,6 +49,7 @@ from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.server.access import CALLER, record_started_job, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
+from quiesce_core.server.system_cache import share_validation
 
 JOBS_SERVICE = jobs_pb2.DESCRIPTOR.services_by_name["Jobs"].full_name
 BACKUPS_SERVICE = backups_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
@@ -87,14 +89,16 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
     async def List(self, request: ListJobsRequest, context: Context) -> ListJobsResponse:
         """List the jobs that the caller may see, newest first."""
-        jobs = [job for job in await self._jobs.list_jobs(request.kind) if _is_visible(job)]
+        with share_validation():
+            jobs = [job for job in await self._jobs.list_jobs(request.kind) if _is_visible(job)]
         if request.limit:
             jobs = jobs[: request.limit]
         page, token = paginate(request, map(_summarize_job, jobs), lambda job: job.id)
         return ListJobsResponse(jobs=page, next_page_token=token)
 
     async def _find_visible(self, request: JobRequest) -> Job:
-        job = await self._jobs.find_job(request.job_id, request.kind)
+        with share_validation():
+            job = await self._jobs.find_job(request.job_id, request.kind)
         if not _is_visible(job):
             raise reasons.unknown_job(job_id=job.id)
         return job
@@ -183,13 +187,14 @@ def may_read_records() -> bool:
 
 
 def redact_job(job: Job) -> Job:
-    """Return a copy of a job without the fields that the caller must not see, and with its error message filled in."""
+    """Return a copy of a job without the fields that the caller must not see, and with its messages filled in."""
     job = copy.deepcopy(job)
     # The digest would let a caller confirm guesses about the redacted fields.
     job.ClearField("request_digest")
     if job.kind == JOB_KIND_BACKUP:
         # The caller may not have access to these databases.
         job.backup.request.ClearField("databases")
+        job.backup.step_description = next((step.description for step in BackupStep if step == job.step), "")
     elif job.kind == JOB_KIND_DRILL:
         job.drill.ClearField("assertions")
     elif not may_read_records():

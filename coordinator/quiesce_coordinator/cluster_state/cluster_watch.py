@@ -16,16 +16,18 @@ import structlog
 from quiesce.client import AsyncClient
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, WrongCluster
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger()
 
-MEMBERS_INTERVAL_S = 5.0
+_POLL_INTERVAL_S = 1.0
+_MEMBERS_TIMEOUT_S = 5.0
 _STATUS_TIMEOUT_S = 2.0
 
 
 async def watch_cluster_members(
-    client: AsyncClient, addresses: Sequence[str], is_restoring: Callable[[], bool]
+    client: DaemonClient, addresses: Sequence[str], is_restoring: Callable[[], bool]
 ) -> None:
     """Wait until this cluster is replaced by one that was restored or salvaged from it, so the caller can restart.
 
@@ -40,9 +42,9 @@ async def watch_cluster_members(
     last_logged_id = ""
     while True:
         with contextlib.suppress(QuiesceError, TimeoutError):
-            async with asyncio.timeout(MEMBERS_INTERVAL_S):
-                member_addresses = {member.address for member in (await client.admin.members()).members}
-            await asyncio.sleep(MEMBERS_INTERVAL_S)
+            async with asyncio.timeout(_MEMBERS_TIMEOUT_S):
+                member_addresses = {member.address for member in (await client.admin.list_recent_members()).members}
+            await asyncio.sleep(_POLL_INTERVAL_S)
             continue
 
         # The poll failed, so check whether a different cluster is now running at the configured addresses.

@@ -7,32 +7,31 @@ concurrency control: a write fails if another process has changed the document s
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 import structlog
 
-from quiesce import reasons, records
+from quiesce import records
 from quiesce.client import AsyncClient
-from quiesce.client.raw import unpack_records
+from quiesce.client.results import WrittenRecord
 from quiesce.errors import (
     DuplicateKey,
     InvalidSchemaChange,
     OutcomeUnknown,
     QuiesceError,
     StaleVersion,
-    UnknownClass,
     UnknownDatabase,
     UnknownRecord,
     wrap_errors_after_change,
 )
-from quiesce.records import RID, RawRecord
+from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.v1.records_pb2 import Operation
 from quiesce_core.schema.system import SYSTEM, build_document_class_changes
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.server.majority import MAX_COMPARISONS, compute_sequence_digest
+from quiesce_core.server.system_cache import scan_system_class
 
 log = structlog.get_logger()
 
@@ -88,7 +87,7 @@ def define_json_class(
 
 
 class JointUpdate(NamedTuple, Generic[Value]):
-    """An update to a second document, committed in the same transaction as the main write."""
+    """An update to an uncached document, committed in the same transaction as the main write."""
 
     store: DocumentStore[Value]
     entry: StoredDocument[Value]
@@ -96,7 +95,7 @@ class JointUpdate(NamedTuple, Generic[Value]):
 
 
 class DocumentStore(Generic[Value]):
-    """Reads and writes the documents of one class."""
+    """Reads and writes the documents of one class. Each read is a scan on one node."""
 
     def __init__(self, client: AsyncClient, document_class: DocumentClass[Value]) -> None:
         self._client = client
@@ -120,7 +119,7 @@ class DocumentStore(Generic[Value]):
             operations.append(joint_update.store.build_update(joint_update.entry, joint_update.value))
 
         try:
-            written = await self._client.database(SYSTEM).write(operations)
+            written = await self._write(operations)
         except OutcomeUnknown:
             # The response was lost, so check whether the write was applied. Reporting a successful write as failed
             # could leave a job that no coordinator runs.
@@ -148,7 +147,7 @@ class DocumentStore(Generic[Value]):
             self.build_update(entry, value),
             joint_update.store.build_update(joint_update.entry, joint_update.value),
         ]
-        written = await self._client.database(SYSTEM).write(operations)
+        written = await self._write(operations)
         joint_update.entry.version = written[1].version
         joint_update.entry.value = joint_update.value
         return StoredDocument(entry.rid, written[0].version, value)
@@ -168,7 +167,7 @@ class DocumentStore(Generic[Value]):
             StaleVersion, UnknownRecord: another process changed or removed the document.
         """
         try:
-            written = await self._client.database(SYSTEM).write([self.build_update(entry, value)])
+            written = await self._write([self.build_update(entry, value)])
             version = written[0].version
         except (OutcomeUnknown, StaleVersion) as error:
             earlier_unconfirmed_value = entry.unconfirmed_value
@@ -211,7 +210,7 @@ class DocumentStore(Generic[Value]):
         Raises:
             StaleVersion, UnknownRecord: another process changed or removed the document.
         """
-        await self._client.database(SYSTEM).write([records.delete(entry.rid, expected_version=entry.version)])
+        await self._write([records.delete(entry.rid, expected_version=entry.version)])
 
     async def load_all(self) -> list[StoredDocument[Value]]:
         """Return all documents, in no particular order. Documents that cannot be decoded are logged and skipped."""
@@ -239,11 +238,11 @@ class DocumentStore(Generic[Value]):
         await self.put(entry, value)
 
     async def _read_records(self) -> list[RawRecord]:
-        try:
-            batches = self._client.raw.scan_packed(SYSTEM, class_name=self._class.name)
-            return [record async for batch in batches for record in unpack_records(batch)]
-        except (UnknownDatabase, UnknownClass):
-            return []
+        return await scan_system_class(self._client, self._class.name)
+
+    async def _write(self, operations: Sequence[Operation]) -> Sequence[WrittenRecord]:
+        """Commit a transaction. Only its first operation is on a document of this class."""
+        return await self._client.database(SYSTEM).write(operations)
 
     def _decode_record(self, record: RawRecord) -> Value:
         return self._class.decode(record.document())
@@ -252,25 +251,40 @@ class DocumentStore(Generic[Value]):
         return {"@class": self._class.name, **self._class.encode(value)}
 
 
-class ConfirmedDocumentStore(DocumentStore[Value]):
-    """A store whose reads are confirmed by a majority of the replicas. Reads can raise NoMajorityAgrees.
+class CachedDocumentStore(DocumentStore[Value]):
+    """A store that reads from the client's `SystemCache`, which explains how recent a read is."""
+
+    _needs_majority = False
+
+    def __init__(self, client: DaemonClient, document_class: DocumentClass[Value]) -> None:
+        super().__init__(client, document_class)
+        self._cache = client.system
+        self._cache.add_class(document_class.name)
+
+    async def _read_records(self) -> list[RawRecord]:
+        return await self._cache.read_records(self._class.name, needs_majority=self._needs_majority)
+
+    async def _write(self, operations: Sequence[Operation]) -> Sequence[WrittenRecord]:
+        try:
+            written = await super()._write(operations)
+        except BaseException:
+            self._cache.invalidate()
+            raise
+        rid = written[0].rid
+        body = operations[0].create.body or operations[0].update.body
+        record = RawRecord(rid, written[0].version, RecordKind.DOCUMENT, body) if body else None
+        self._cache.record_write(self._class.name, rid, record)
+        return written
+
+
+class ConfirmedDocumentStore(CachedDocumentStore[Value]):
+    """A store that never returns what only one replica has reported. Reads can raise NoMajorityAgrees.
 
     Use it where a wrong read would do lasting harm. For example, if a damaged replica omitted a policy, the coordinator
     would delete the change log.
     """
 
-    def __init__(self, client: DaemonClient, document_class: DocumentClass[Value]) -> None:
-        super().__init__(client, document_class)
-        self._admin = client.admin
-
-    async def _read_records(self) -> list[RawRecord]:
-        # The client distributes scans round-robin, so a retry reads from another node.
-        for _ in range(MAX_COMPARISONS):
-            scanned_records = await super()._read_records()
-            digest = compute_sequence_digest(record.body for record in scanned_records)
-            if digest == await self._admin.get_documents_digest(self._class.name):
-                return scanned_records
-        raise reasons.no_majority_agrees(subject=f"the coordinator's documents of class {self._class.name}")
+    _needs_majority = True
 
 
 async def retry_on_conflict(read_and_write: Callable[[], Awaitable[Value]]) -> Value:

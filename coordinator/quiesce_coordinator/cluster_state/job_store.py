@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from quiesce.client import AsyncClient
 from quiesce.errors import StaleVersion, UnknownRecord
 from quiesce.records import RID, RawRecord
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, JOB_STATE_RUNNING, Job, JobKind
-from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, StoredDocument
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, DocumentClass, StoredDocument
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import interleave_by_owner
 
 # How many finished jobs of each kind are kept in the history.
@@ -53,10 +53,10 @@ class _CachedJob(NamedTuple):
     job: Job
 
 
-class JobStore(DocumentStore[Job]):
+class JobStore(CachedDocumentStore[Job]):
     """Reads and writes the jobs of one kind. The returned messages are shared, so copy a job before modifying it."""
 
-    def __init__(self, client: AsyncClient, kind: JobKind.ValueType) -> None:
+    def __init__(self, client: DaemonClient, kind: JobKind.ValueType) -> None:
         super().__init__(client, define_job_class(kind))
         self.kind = kind
         # Caches decoded jobs, so that the periodic reads of an idle coordinator are cheap. Entries are validated by a

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 import msgspec
 from msgspec.structs import replace
 
-from quiesce.client import AsyncClient
-from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class, retry_on_conflict
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class, retry_on_conflict
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS, StandbyReport
+from quiesce_core.server.daemon_client import DaemonClient
 
 # How often a standby writes its report, and how often the primary reads the reports.
 REPORT_INTERVAL_MS = 15_000
@@ -75,10 +75,10 @@ class StandbyRoster(msgspec.Struct, frozen=True):
         return sorted(reporting + silent[:missing_count], key=lambda standby: standby.report.cluster_id)
 
 
-class StandbyRosterStore(DocumentStore[StandbyRoster]):
+class StandbyRosterStore(CachedDocumentStore[StandbyRoster]):
     """Reads and writes the roster, which is stored as a single document."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: DaemonClient) -> None:
         super().__init__(client, define_json_class("Standbys", StandbyRoster, get_key=lambda _: "roster"))
 
     async def load_roster(self) -> StandbyRoster:

@@ -15,14 +15,15 @@ from typing import NamedTuple
 import msgspec
 
 from quiesce import __version__
-from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
-from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
 from quiesce_coordinator.health.state import ClockOffset, await_result_or_error
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.expiry import CertificateExpiry
+from quiesce_core.server.system_cache import share_validation
 from quiesce_core.server.tls import read_certificate_expiry
 
 RENEW_INTERVAL_S = 5.0
@@ -69,9 +70,9 @@ class CoordinatorRegistry:
     """Renews this coordinator's document and watches its peers. See Leadership for `holder` and `address`."""
 
     def __init__(
-        self, client: AsyncClient, *, holder: str, address: str, is_leader: Callable[[], bool], lacks_alarm: bool
+        self, client: DaemonClient, *, holder: str, address: str, is_leader: Callable[[], bool], lacks_alarm: bool
     ) -> None:
-        self._store = DocumentStore(
+        self._store = CachedDocumentStore(
             client, define_json_class("Coordinator", CoordinatorRecord, lambda record: record.holder)
         )
         self._holder = holder
@@ -86,7 +87,8 @@ class CoordinatorRegistry:
     async def run(self) -> None:
         """Renew the document until cancelled. Errors are ignored, because other conditions report their cause."""
         while True:
-            await await_result_or_error(self.renew(), "the cluster", _RENEW_TIMEOUT_S)
+            with share_validation(RENEW_INTERVAL_S):
+                await await_result_or_error(self.renew(), "the cluster", _RENEW_TIMEOUT_S)
             await asyncio.sleep(RENEW_INTERVAL_S)
 
     async def renew(self) -> None:

@@ -51,6 +51,7 @@ from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
+from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("health")
 
@@ -166,10 +167,13 @@ class HealthMonitor(ConditionsServicer):
 
     async def _refresh_regularly(self) -> None:
         while True:
+            # A periodic refresh can reuse the validation of other periodic work, but a requested one must be current.
+            max_age_s = 0.0 if self._wake_event.is_set() else REFRESH_INTERVAL_S
             self._wake_event.clear()
             refresh_ended = self._next_refresh_ended
             self._next_refresh_ended = asyncio.Event()
-            self._set_state(await self._read_state())
+            with share_validation(max_age_s):
+                self._set_state(await self._read_state())
             refresh_ended.set()
             await asyncio.sleep(_MIN_PAUSE_S)
             with contextlib.suppress(TimeoutError):

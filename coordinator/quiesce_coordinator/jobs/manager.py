@@ -32,6 +32,7 @@ from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.runner import JobRunner, append_event
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
+from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.manifest import build_snapshot_id
 
 log = structlog.get_logger("jobs")
@@ -126,7 +127,8 @@ class JobManager:
             while True:
                 self._may_have_orphans.clear()
                 try:
-                    await self._become_ready()
+                    with share_validation():
+                        await self._become_ready()
                     await self._may_have_orphans.wait()
                 except QuiesceError as error:
                     if self._not_ready_error is None or self._not_ready_error.kind is not error.kind:
@@ -192,7 +194,10 @@ class JobManager:
         handler = self._handlers[job.kind]
         job.request_digest = hashlib.sha256(job.SerializeToString(deterministic=True)).digest()
         await self.wait_ready()
+        with share_validation():
+            return await self._admit_and_run(job, handler)
 
+    async def _admit_and_run(self, job: Job, handler: JobHandler) -> str:
         # Detect a repeated request before `prepare`, which would fail if its snapshot or database was deleted since.
         if job.request_id:
             earlier_id = _find_repeated_request(job, await self.list_jobs(job.kind))

@@ -36,7 +36,7 @@ STATUS_TIMEOUT_S = 5.0
 _PREPARE_TIMEOUT_S = 60.0
 # How long to wait for a node to come back as a cluster member after its connection broke.
 CONFIRM_TIMEOUT_S = 15.0
-_POLL_INTERVAL_S = 0.2
+_POLL_INTERVAL_S = 0.05
 
 
 def check_members(members: Sequence[Member]) -> None:

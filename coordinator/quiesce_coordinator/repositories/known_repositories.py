@@ -14,16 +14,16 @@ from collections.abc import Mapping
 import msgspec
 import structlog
 
-from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce_coordinator.cluster_state.documents import (
-    DocumentStore,
+    ConfirmedDocumentStore,
     StoredDocument,
     define_json_class,
     retry_on_conflict,
 )
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.schema.system import PROTECTION, PROTECTION_KEY
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import MAX_KNOWN_REPOSITORIES, ProtectionDocument
 
 log = structlog.get_logger("repositories")
@@ -57,9 +57,9 @@ _DOCUMENTS = define_json_class(PROTECTION, KnownRepository, lambda repository: r
 class KnownRepositories:
     """Caches and updates the recorded protection of all repositories. `configured` maps names to addresses."""
 
-    def __init__(self, client: AsyncClient, configured: Mapping[str, str]) -> None:
+    def __init__(self, client: DaemonClient, configured: Mapping[str, str]) -> None:
         self._configured = configured
-        self._store = DocumentStore(client, _DOCUMENTS)
+        self._store = ConfirmedDocumentStore(client, _DOCUMENTS)
         self._entries: dict[str, StoredDocument[KnownRepository]] = {}
         # A slow read must not replace the result of a later write.
         self._lock = asyncio.Lock()

@@ -33,6 +33,7 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_exact_selector,
@@ -364,7 +365,7 @@ class LineageChecker:
     async def _find_repository_conflicts(
         self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
     ) -> tuple[Lineage, list[Manifest]]:
-        # Read the repository before the log, so that the log includes the job and position of every listed snapshot.
+        # Read the repository before the log, so that a current log includes the job and position of every snapshot.
         manifests = await _read_manifests(repository, on_progress)
         lineage = await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
@@ -375,12 +376,14 @@ class LineageChecker:
         """Read the commit index and the backup jobs. If they suggest a rollback, confirm it with a majority read."""
         log = await self._read_own_log_from(self._jobs)
         if any(map(log.lacks_snapshot, own_manifests)):
-            return await self._read_own_log_from(self._confirmed_jobs)
+            # The validation that the caller shares may be older than the newest snapshot.
+            with share_validation():
+                return await self._read_own_log_from(self._confirmed_jobs)
         return log
 
     async def _read_own_log_from(self, jobs: DocumentStore[Job]) -> OwnLog:
         entries = sort_newest_first(await jobs.load_all())
-        commit_index = (await self._client.admin.get_change_log()).log_end.position.index
+        commit_index = (await self._client.system.read_state()).applied_index
         return OwnLog(
             commit_index=commit_index,
             job_ids=frozenset(entry.value.id for entry in entries),

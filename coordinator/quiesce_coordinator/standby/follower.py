@@ -24,7 +24,7 @@ from quiesce.v1.changes_pb2 import ArchiveCursor, Change, WatchResponse
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
-from quiesce_core.daemon.children import ChildProgram
+from quiesce_core.daemon.children import URGENT_NICE, ChildProgram
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ChangeFile
@@ -65,7 +65,11 @@ class FollowerReport(msgspec.Struct, frozen=True):
 
 
 FOLLOWER = ChildProgram(
-    "archive follower", "quiesce_coordinator.standby.follower:run_follower", FollowerReport, CHILD_MEMORY_BYTES
+    "archive follower",
+    "quiesce_coordinator.standby.follower:run_follower",
+    FollowerReport,
+    CHILD_MEMORY_BYTES,
+    nice=URGENT_NICE,
 )
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 from quiesce.limits import CHILD_MEMORY_BYTES
 from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore, define_json_class
-from quiesce_core.daemon.children import ChildProgram
+from quiesce_core.daemon.children import URGENT_NICE, ChildProgram
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from quiesce_core.repository.archive.archive_format import ChangeFileHeader
 from quiesce_core.repository.storage.protection import Protection
@@ -71,7 +71,7 @@ class ArchiverReport(msgspec.Struct, frozen=True):
 
 
 ARCHIVER = ChildProgram(
-    "archiver", "quiesce_coordinator.upkeep.archiver:run_archiver", ArchiverReport, CHILD_MEMORY_BYTES
+    "archiver", "quiesce_coordinator.upkeep.archiver:run_archiver", ArchiverReport, CHILD_MEMORY_BYTES, nice=URGENT_NICE
 )
 
 

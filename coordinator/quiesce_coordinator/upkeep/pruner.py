@@ -11,13 +11,20 @@ import asyncio
 import contextlib
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 import structlog
 
-from quiesce.errors import QuiesceError, RepositoryFull, RepositoryMissing, RepositoryUnusable, wrap_errors_after_change
+from quiesce.errors import (
+    CoordinatorNotLeader,
+    QuiesceError,
+    RepositoryFull,
+    RepositoryMissing,
+    RepositoryUnusable,
+    wrap_errors_after_change,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_exact_duration
 from quiesce.v1.policies_pb2 import PolicySpec
@@ -27,7 +34,7 @@ from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem
+from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -48,6 +55,7 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
 )
 from quiesce_core.repository.storage.deletion import Deleter
+from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.manifest import Manifest
 
 log = structlog.get_logger("retention")
@@ -242,9 +250,17 @@ class Pruner:
         context: the cluster and its repositories.
         cluster_clock: returns the Unix time in milliseconds that most node clocks have reached, or 0 if unknown.
         grace_ms: how long an object must be unused before it is removed.
+        check_is_leader: raises an error if another coordinator may have taken over the scheduled retention.
     """
 
-    def __init__(self, context: UpkeepContext, cluster_clock: Callable[[], Awaitable[int]], grace_ms: int) -> None:
+    def __init__(
+        self,
+        context: UpkeepContext,
+        cluster_clock: Callable[[], Awaitable[int]],
+        grace_ms: int,
+        check_is_leader: Callable[[], None],
+    ) -> None:
+        self._check_is_leader = check_is_leader
         self._context = context
         self._policies = context.policies
         self._clock = context.clock
@@ -285,7 +301,8 @@ class Pruner:
         repository = self._context.get_repository(name)
         try:
             async with self._route_locks[primary.location, repository.location]:
-                await self.apply_retention(policy.spec.name, name)
+                with share_validation():
+                    await self.apply_retention(policy.spec.name, name, self._check_is_leader)
         except RepositoryMissing:
             # It is normal for the repository not to exist before the first backup.
             if policy.backups.last_success_ms:
@@ -294,7 +311,10 @@ class Pruner:
     async def _run_collection(self, location: str) -> None:
         async with self._route_locks[location, location]:
             # A missing repository has no garbage. If it should exist, a health rule reports it.
-            with contextlib.suppress(RepositoryMissing):
+            with contextlib.suppress(RepositoryMissing), share_validation():
+                with postpone_on_error():
+                    await self._context.repositories.known.load()
+                    self._check_is_leader()
                 await self._collect(self._context.get_repository(location), self.grace_ms, dry_run=False)
 
     async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[RetentionDecision]:
@@ -384,10 +404,13 @@ class Pruner:
         local_ms = self._clock()
         return min(cluster_ms, local_ms) if cluster_ms else local_ms
 
-    async def apply_retention(self, policy_name: str, only_repository: str = "") -> ApplyRetentionResponse:
+    async def apply_retention(
+        self, policy_name: str, only_repository: str = "", check_allowed: Callable[[], None] = lambda: None
+    ) -> ApplyRetentionResponse:
         """Delete a policy's expired snapshots and change files, record that in its event log, and collect garbage.
 
-        This covers all of the policy's repositories, unless `only_repository` is set.
+        This covers all of the policy's repositories, unless `only_repository` is set. `check_allowed` is called before
+        each deletion, and may raise an error to prevent it.
 
         Raises:
             ObjectsNotDeleted: a repository refused to delete some snapshots or change files. The rest were deleted.
@@ -403,7 +426,7 @@ class Pruner:
                 continue
             removed_before = len(result.removed)
             try:
-                await self._prune_repository(name, policy, now_ms, result)
+                await self._prune_repository(name, policy, now_ms, result, check_allowed)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
                 log.warning("retention failed", policy=policy_name, repository=name, error=error.message())
@@ -416,13 +439,19 @@ class Pruner:
         for name in pruned_names:
             # If this fails, the work queue retries the collection and raises the alarm.
             with warn_on_error("garbage collection after retention failed", QuiesceError, repository=name):
+                check_allowed()
                 await self.collect_garbage(name)
         if last_error is not None:
             raise last_error
         return result
 
     async def _prune_repository(
-        self, name: str, policy: BackupPolicy, now_ms: int, result: ApplyRetentionResponse
+        self,
+        name: str,
+        policy: BackupPolicy,
+        now_ms: int,
+        result: ApplyRetentionResponse,
+        check_allowed: Callable[[], None],
     ) -> None:
         """Delete a policy's expired snapshots and change files in one repository, and add the outcome to `result`.
 
@@ -439,7 +468,6 @@ class Pruner:
         deleter = await repository.run(lambda opened: Deleter(opened.objects))
 
         async def remove(snapshot_id: str) -> bool:
-            owner = await self._build_owner(policy)
             constraints = await self._load_copy_constraints(repository, policy, now_ms)
 
             def remove_or_defer(opened: Repository) -> bool:
@@ -448,7 +476,8 @@ class Pruner:
                     is_removed = remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
                 return is_removed  # noqa: RET504 - the block may end early
 
-            return await repository.run(remove_or_defer)
+            async with self._fence_deletion(policy, check_allowed) as owner:
+                return await repository.run(remove_or_defer)
 
         # Delete the oldest snapshots first, so that an interruption leaves the newer ones.
         for decision in reversed(decisions):
@@ -457,7 +486,7 @@ class Pruner:
             try:
                 if not decision.keep and await remove(decision.snapshot_id):
                     result.removed.append(decision.snapshot_id)
-            except (RepositoryUnusable, RepositoryFull):
+            except (RepositoryUnusable, RepositoryFull, CoordinatorNotLeader):
                 # All remaining snapshots would fail in the same way.
                 raise
             except (StillRetained, QuiesceError) as error:
@@ -465,9 +494,22 @@ class Pruner:
                 result.refused.add(snapshot_id=decision.snapshot_id, reason=reason)
                 log.warning("snapshot not deleted", snapshot=decision.snapshot_id, reason=reason)
 
-        owner = await self._build_owner(policy)
-        result.removed_change_files += await repository.run(lambda opened: prune_change_files(opened, owner, now_ms))
+        async with self._fence_deletion(policy, check_allowed) as owner:
+            result.removed_change_files += await repository.run(
+                lambda opened: prune_change_files(opened, owner, now_ms)
+            )
         deleter.raise_failures()
+
+    @contextlib.asynccontextmanager
+    async def _fence_deletion(
+        self, policy: BackupPolicy, check_allowed: Callable[[], None]
+    ) -> AsyncIterator[SnapshotOwner]:
+        """Confirm the protection and the lineage with a majority, and yield whose snapshots the block may delete."""
+        with share_validation():
+            await self._context.repositories.known.load()
+            owner = await self._build_owner(policy)
+            check_allowed()
+            yield owner
 
     async def collect_garbage(
         self, name: str, *, grace_ms: int | None = None, dry_run: bool = False
@@ -476,7 +518,10 @@ class Pruner:
         repository = self._context.get_repository(name)
         was_failing = repository.location in self._failing_collections
         try:
-            return await self._collect(repository, self.grace_ms if grace_ms is None else grace_ms, dry_run=dry_run)
+            with share_validation():
+                if not dry_run:
+                    await self._context.repositories.known.load()
+                return await self._collect(repository, self.grace_ms if grace_ms is None else grace_ms, dry_run=dry_run)
         finally:
             if was_failing != (repository.location in self._failing_collections):
                 # Trigger the work queue's own collection. Only that one raises or clears the alarm, and its next

@@ -24,7 +24,7 @@ import structlog
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
-from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.policies.timetable import RunRetry
@@ -34,6 +34,7 @@ from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind,
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository.storage.waiting import describe_outage
 from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("upkeep")
 
@@ -133,9 +134,9 @@ class WorkQueue:
     """Schedules and runs work items, and stores their failures in the cluster for the health rules."""
 
     def __init__(self, context: UpkeepContext) -> None:
-        self._store = DocumentStore(context.client, UPKEEP_RESULTS)
+        self._store = CachedDocumentStore(context.client, UPKEEP_RESULTS)
         self._store_lock = asyncio.Lock()
-        self._admin = context.client.admin
+        self._system = context.client.system
         self._policies = context.policies
         self._lineage_checker = context.lineage_checker
         self._repositories = context.repositories
@@ -175,7 +176,7 @@ class WorkQueue:
 
         decisions = await self._lineage_checker.load_decisions()
         policies = await self._policies.load_policies()
-        role = (await self._admin.get_replication()).role
+        role = (await self._system.read_state()).role
         items: dict[WorkKey, WorkItem] = {}
         for planner in planners:
             items |= {item.key: item for item in planner(policies, decisions) if role in item.roles}
@@ -403,7 +404,8 @@ async def run_periodically(
     while True:
         wake_event.clear()
         try:
-            wait_s = await check()
+            with share_validation():
+                wait_s = await check()
         except QuiesceError as error:
             log.warning("upkeep cannot access the cluster", by=name, error=error.message())
             wait_s = retry_s

@@ -31,7 +31,7 @@ from quiesce.errors import DamagedObject, QuiesceError, RepositoryBusy, Reposito
 from quiesce.text import format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
-from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
@@ -57,6 +57,7 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEn
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.maintenance.copying import heal_copy
 from quiesce_core.repository.maintenance.damage import scrub_repository
+from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger("check")
@@ -173,8 +174,10 @@ class RepositoryMonitor:
         """Set up the periodic repository checks. `start_backup(policy_name, reason)` requests an extra backup."""
         client = context.client
         # Stored in the cluster: each repository's snapshot list and recovery window, and the archiver's state.
-        self._inventories = DocumentStore(client, define_json_class("Repository", RepositoryInventory, _get_location))
-        self._windows = DocumentStore(client, define_json_class("Window", WindowState, _get_location))
+        self._inventories = CachedDocumentStore(
+            client, define_json_class("Repository", RepositoryInventory, _get_location)
+        )
+        self._windows = CachedDocumentStore(client, define_json_class("Window", WindowState, _get_location))
         self._archives = ArchiveStateStore(client)
 
         self._context = context
@@ -235,7 +238,10 @@ class RepositoryMonitor:
             watch.next_refresh_s = math.inf
             watch.timeline = None
             try:
-                with postpone_on_error(unless=(RepositoryUnusable, RepositoryMissing, RepositoryBusy, DamagedObject)):
+                with (
+                    share_validation(),
+                    postpone_on_error(unless=(RepositoryUnusable, RepositoryMissing, RepositoryBusy, DamagedObject)),
+                ):
                     # Read the inventory first, so that our write fails if another coordinator updates it meanwhile.
                     entry = await _load_document(self._inventories, location)
                     await self._check_window(watch, entry)
@@ -380,7 +386,7 @@ class RepositoryMonitor:
 
     async def _extend_window(self, watch: _Watch) -> None:
         async with watch.lock:
-            with postpone_on_error():
+            with share_validation(), postpone_on_error():
                 if watch.timeline is None:
                     await self._load_timeline_if_demoted(watch)
                 await self._check_for_takeover(watch)
@@ -393,7 +399,7 @@ class RepositoryMonitor:
         recovery window would stop advancing after a coordinator restart, or if the demotion cancelled a running check.
         """
         context = self._context
-        if (await context.client.admin.get_replication()).role != CLUSTER_ROLE_DEMOTED:
+        if (await context.client.system.read_state()).role != CLUSTER_ROLE_DEMOTED:
             return
         policy = find_continuous_policy(await context.policies.load_policies())
         if policy is None or watch.location not in self._list_locations(policy):
@@ -419,7 +425,7 @@ class RepositoryMonitor:
         def find_end(repository: Repository) -> TimelineEnd | None:
             return LineageRule.read_for_cluster(repository, client.cluster_id or "").find_end(timeline)
 
-        if (await client.admin.get_replication()).role == CLUSTER_ROLE_DEMOTED:
+        if (await client.system.read_state()).role == CLUSTER_ROLE_DEMOTED:
             end = await self._context.get_repository(watch.location).run(find_end)
             watch.requirement = watch.requirement._replace(end=end)
 
@@ -572,7 +578,7 @@ def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policie
     return int(100 * max((manifest.size_limit_fraction for manifest in recent), default=0))
 
 
-async def _load_document(store: DocumentStore[Document], location: str) -> StoredDocument[Document] | None:
+async def _load_document(store: CachedDocumentStore[Document], location: str) -> StoredDocument[Document] | None:
     return next((entry for entry in await store.load_all() if entry.value.location == location), None)
 
 

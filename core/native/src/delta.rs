@@ -20,16 +20,18 @@ const HASH_BYTES: usize = 3;
 ///
 /// The hashes are salted with `digest`, so no record matches the signature of the wrong segment.
 #[pyfunction]
-pub fn segment_signature(segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
+pub fn segment_signature(py: Python<'_>, segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
     let mut versions = [[0; VERSION_BYTES]; SLOTS];
     let mut hashes = [[0; HASH_BYTES]; SLOTS];
     let mut hasher = RecordHasher::default();
-    visit_records(0, segment, |slot, [version, kind, body]| {
-        // 0 stands for an empty position, and imported records may have version 0.
-        versions[slot as usize] = ((decode_big_endian(version) + 1) as u32).to_be_bytes();
-        let hash = hasher.hash(slot, &[digest, version, kind, body]);
-        hashes[slot as usize].copy_from_slice(&hash.to_be_bytes()[..HASH_BYTES]);
-        Ok(())
+    py.detach(|| {
+        visit_records(0, segment, |slot, [version, kind, body]| {
+            // 0 stands for an empty position, and imported records may have version 0.
+            versions[slot as usize] = ((decode_big_endian(version) + 1) as u32).to_be_bytes();
+            let hash = hasher.hash(slot, &[digest, version, kind, body]);
+            hashes[slot as usize].copy_from_slice(&hash.to_be_bytes()[..HASH_BYTES]);
+            Ok(())
+        })
     })?;
     Ok([versions.as_flattened(), hashes.as_flattened()].concat())
 }
@@ -40,8 +42,13 @@ pub fn segment_signature(segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
 /// new and changed records. Changes are detected by version, so this returns None if a record has
 /// the same version as in the base but different content.
 #[pyfunction]
-pub fn encode_delta(segment: &[u8], signature: &[u8], digest: &[u8]) -> PyResult<Option<Vec<u8>>> {
-    let current = segment_signature(segment, digest)?;
+pub fn encode_delta(
+    py: Python<'_>,
+    segment: &[u8],
+    signature: &[u8],
+    digest: &[u8],
+) -> PyResult<Option<Vec<u8>>> {
+    let current = segment_signature(py, segment, digest)?;
     if signature.len() != current.len() {
         return Err(malformed("its signature has the wrong length"));
     }
@@ -91,7 +98,7 @@ pub fn apply_delta<'py>(
             Ok(())
         })?;
     }
-    let mut columns = Columns::default();
+    let mut columns = Columns::with_body_capacity(base.len());
     for record in records.iter().flatten() {
         columns.push(record);
     }

@@ -9,6 +9,7 @@
 //!   * `index_keys` computes index keys, and `index_sort` sorts index entries.
 //!   * `segment` converts records to and from the snapshot format, and `delta` finds the records
 //!     that changed since a snapshot.
+//!   * `tables` reads pages of records straight from RocksDB's files.
 //!   * `export` reads and writes OrientDB exports, and `columns` builds columns for Parquet exports.
 //! * `graph` edits the links in the bodies of vertices and edges.
 //! * `pattern` matches Java regular expressions in linear time.
@@ -39,6 +40,7 @@ mod rows;
 mod scan;
 mod segment;
 mod status;
+mod tables;
 mod view;
 mod wire;
 
@@ -97,9 +99,13 @@ mod _native {
     #[pymodule_export]
     use super::scan::{pack_records, pack_records_by_id};
     #[pymodule_export]
-    use super::segment::{merge_segments, next_segment, segment_checksum, segment_rows};
+    use super::segment::{
+        merge_segments, next_segment, segment_checksum, segment_digest, segment_rows,
+    };
     #[pymodule_export]
     use super::status::Status;
+    #[pymodule_export]
+    use super::tables::{read_table_page, NeedsRocksDb, TableFile, UnflushedWrites};
 
     #[pymodule_init]
     fn init(_module: &Bound<'_, PyModule>) -> PyResult<()> {

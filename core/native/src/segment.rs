@@ -185,6 +185,13 @@ pub struct Columns {
 }
 
 impl Columns {
+    pub fn with_body_capacity(bytes: usize) -> Self {
+        Columns {
+            bodies: Vec::with_capacity(bytes),
+            ..Default::default()
+        }
+    }
+
     pub fn record_count(&self) -> usize {
         self.kinds.len()
     }
@@ -195,7 +202,7 @@ impl Columns {
     }
 
     /// Whether the record fits into a segment of `max_bytes`. The first record always fits.
-    fn has_space(&self, record: &Record, max_bytes: usize) -> bool {
+    pub fn has_space(&self, record: &Record, max_bytes: usize) -> bool {
         self.record_count() == 0 || self.size() + RECORD_BYTES + record.body.len() <= max_bytes
     }
 
@@ -253,6 +260,15 @@ pub fn segment_rows<'py>(
     Ok(rows)
 }
 
+/// Returns the BLAKE3-256 of a segment.
+///
+/// Python's `blake3` package uses AVX-512, after which some Xeons lower their clock. That slowed the
+/// compression of each segment down by several times as much as the hash itself costs.
+#[pyfunction]
+pub fn segment_digest<'py>(py: Python<'py>, segment: &[u8]) -> Bound<'py, PyBytes> {
+    PyBytes::new(py, py.detach(|| blake3::hash(segment)).as_bytes())
+}
+
 /// Returns the sum of the hashes of the records in a segment, modulo 2^128, as 16 bytes.
 ///
 /// Raises ValueError if the bytes are not exactly one segment in its canonical form.
@@ -264,9 +280,11 @@ pub fn segment_checksum<'py>(
 ) -> PyResult<Bound<'py, PyBytes>> {
     let mut hasher = RecordHasher::default();
     let mut sum = 0u128;
-    visit_records(page, segment, |position, parts| {
-        sum = sum.wrapping_add(hasher.hash(position, &parts));
-        Ok(())
+    py.detach(|| {
+        visit_records(page, segment, |position, parts| {
+            sum = sum.wrapping_add(hasher.hash(position, &parts));
+            Ok(())
+        })
     })?;
     Ok(PyBytes::new(py, &sum.to_be_bytes()))
 }

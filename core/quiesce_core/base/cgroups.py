@@ -19,7 +19,12 @@ def count_usable_cores(process: Path = OWN_PROCESS) -> int:
     only exhaust the quota sooner, and the kernel then throttles the whole container for the rest of the period.
     The limit is rounded up, as in the JVM. An unreadable limit is ignored.
     """
-    cores = len(os.sched_getaffinity(0))
+    return math.ceil(read_cpu_limit(process))
+
+
+def read_cpu_limit(process: Path = OWN_PROCESS) -> float:
+    """Return the CPU seconds that this process may use per second, such as 0.4 in a small container."""
+    cores: float = len(os.sched_getaffinity(0))
     for controller, file_names in (("cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]), (VERSION_2, ["cpu.max"])):
         for directory in list_cgroup_ancestors(controller, process):
             # Without a limit, the quota is -1 or `max`, or the file is missing.
@@ -27,7 +32,7 @@ def count_usable_cores(process: Path = OWN_PROCESS) -> int:
                 words = [word for name in file_names for word in (directory / name).read_text().split()]
                 quota_us, period_us = map(int, words)
                 if quota_us > 0:
-                    cores = min(cores, math.ceil(quota_us / period_us))
+                    cores = min(cores, quota_us / period_us)
     return cores
 
 

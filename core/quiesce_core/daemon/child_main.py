@@ -1,25 +1,51 @@
-"""The entry point of every child process that a daemon starts. Arguments: MODULE FUNCTION PARENT-PID MEMORY-BYTES.
+"""The entry point of every child process that a daemon starts. `fork_server.py` creates the process.
 
-It reads a task from standard input, calls `FUNCTION(task, parent)`, and reports the outcome to the daemon. FUNCTION may
+It reads a task from standard input, calls `function(task, parent)`, and reports the outcome to the daemon. That may
 be a coroutine function. The type annotation of its `task` parameter determines how the task is decoded.
 """
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import os
 import resource
-import signal
 import sys
+import tempfile
 import traceback
 from collections.abc import Coroutine
-from typing import Any, get_type_hints
+from pathlib import Path
+from typing import Any, BinaryIO, NoReturn, get_type_hints
 
+from setproctitle import setproctitle
+
+from quiesce.errors import QuiesceError
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
-from quiesce_core.base.parent_death import set_parent_death_signal
 from quiesce_core.daemon import speed_up_imports
-from quiesce_core.daemon.child_protocol import ChildCrash, ChildDone, ChildError, ChildEvent, Parent, decode_value
+from quiesce_core.daemon.child_protocol import (
+    ChildCrash,
+    ChildDone,
+    ChildError,
+    ChildEvent,
+    ChildLaunch,
+    Parent,
+    decode_value,
+)
+
+_STDIN, _STDOUT, _STDERR = range(3)
+
+
+def _identify_installation() -> tuple[int, int] | None:
+    """Return a value that changes when a package manager replaces this program."""
+    try:
+        status = Path(__file__).stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns
+
+
+_LOADED_INSTALLATION = _identify_installation()
 
 
 def _limit_memory(limit_bytes: int) -> None:
@@ -29,19 +55,14 @@ def _limit_memory(limit_bytes: int) -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
 
 
-def _call_function(module: str, name: str, parent: Parent[Any]) -> ChildDone | ChildError:
+def _call_function(module: str, name: str, orders: BinaryIO, parent: Parent[Any]) -> ChildDone | ChildError:
     """Import a function, call it with the task from standard input, and return the final message for the daemon."""
     with speed_up_imports():
-        from quiesce.errors import QuiesceError
-
         function = getattr(importlib.import_module(module), name)
-    task = decode_value(sys.stdin.buffer.readline(), get_type_hints(function)["task"])
+    task = decode_value(orders.readline(), get_type_hints(function)["task"])
     try:
         result = function(task, parent)
         if isinstance(result, Coroutine):
-            # Imported lazily, so that synchronous workers start faster.
-            import asyncio
-
             # Do not close the runner, because that would wait for its threads.
             asyncio.Runner().run(result)
     except QuiesceError as error:
@@ -51,28 +72,41 @@ def _call_function(module: str, name: str, parent: Parent[Any]) -> ChildDone | C
     return ChildDone()
 
 
-def main() -> None:
-    """Set up the child process, run its function, report the outcome to the daemon, and exit."""
-    module, name, parent_pid, memory_bytes = sys.argv[1:]
-    set_parent_death_signal(signal.SIGKILL)
-    # The kernel sends no signal if the parent exited before the call above.
-    if os.getppid() != int(parent_pid):
-        return
+def run_forked_child(launch: ChildLaunch) -> NoReturn:
+    """Give a newly forked process its environment and its limits, and run its function."""
+    if not launch.shares_session:
+        os.setsid()
+    os.nice(launch.nice)
+    os.environb.clear()
+    os.environb.update(launch.environment)
+    tempfile.tempdir = None
+    resource.setrlimit(resource.RLIMIT_NOFILE, launch.open_files)
+    _limit_memory(launch.memory_bytes)
 
+    arguments = (launch.name, launch.module, launch.function)
+    sys.argv[1:] = arguments
+    if _identify_installation() != _LOADED_INSTALLATION:
+        # After a package upgrade, later imports would mix new modules with the old ones that this process inherited.
+        os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, *arguments])  # noqa: S606
+    _run_function(*arguments)
+
+
+def _run_function(title: str, module: str, name: str) -> NoReturn:
+    """Run the child's function, report the outcome to the daemon, and exit."""
+    setproctitle(f"quiesce: {title}")
     # Reserve the original stdout for protocol messages, and redirect all other output to stderr.
-    messages = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    parent: Parent[Any] = Parent(sys.stdin.buffer, messages)
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    orders = os.fdopen(_STDIN, "rb")
+    parent: Parent[Any] = Parent(orders, os.fdopen(os.dup(_STDOUT), "wb"))
+    os.dup2(_STDERR, _STDOUT)
     event_log.set_sink(
         lambda level, event, fields: parent.send(ChildEvent(level, event, fields)),
         with_debug=event_log.DEBUG_VARIABLE in os.environ,
     )
-    _limit_memory(int(memory_bytes))
     keep_freed_memory()
 
     exit_code = 1
     try:
-        parent.send(_call_function(module, name, parent))
+        parent.send(_call_function(module, name, orders, parent))
         exit_code = 0
     except BaseException as error:  # noqa: BLE001 — every failure must be reported to the daemon
         traceback.print_exc()
@@ -83,4 +117,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    _run_function(*sys.argv[1:])

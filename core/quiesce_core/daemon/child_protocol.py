@@ -26,6 +26,22 @@ Value = TypeVar("Value")
 _PROGRESS_INTERVAL_S = 0.2
 
 
+class ChildLaunch(msgspec.Struct, frozen=True):
+    """What a child needs before it reads its task. `ChildProgram` and `run_child` explain the fields."""
+
+    name: str
+    module: str
+    function: str
+    preloaded_modules: list[str]
+    # Not strings, because the environment may contain invalid Unicode.
+    environment: list[tuple[bytes, bytes]]
+    memory_bytes: int
+    # The daemon's soft and hard limits, which it may have raised since it started the fork server.
+    open_files: tuple[int, int]
+    nice: int
+    shares_session: bool
+
+
 class ChildReport(msgspec.Struct, tag="report"):
     """A value of the program's `report_type`."""
 

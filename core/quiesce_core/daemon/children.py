@@ -5,8 +5,8 @@
             ...
 
 The loop ends when the child's function returns. If the function raises a QuiesceError, the loop re-raises it, and any
-other failure raises `ChildFailed`. The child is killed when the block exits or the daemon dies. `child_main.py`
-implements the child's side.
+other failure raises `ChildFailed`. The child is killed when the block exits or the daemon dies. `fork_server.py`
+creates the process, and `child_main.py` implements the child's side.
 """
 
 from __future__ import annotations
@@ -14,10 +14,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import resource
 import signal
-import sys
-from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, Self, cast
@@ -36,6 +35,7 @@ from quiesce_core.daemon.child_protocol import (
     ChildDone,
     ChildError,
     ChildEvent,
+    ChildLaunch,
     ChildMessage,
     ChildReport,
     ChildWarning,
@@ -43,6 +43,7 @@ from quiesce_core.daemon.child_protocol import (
     decode_value,
     encode_value,
 )
+from quiesce_core.daemon.fork_server import ForkedChild, fork_server
 from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEHALF_OF_VARIABLE
@@ -51,6 +52,11 @@ _log = structlog.get_logger("child")
 
 # The minimum timeout for the first report. On a busy machine, starting Python may take longer than `silence_s`.
 START_TIMEOUT_S = 120.0
+# Shorter than the time after which a backup gives up on its replica, which would leave a hung fork server in place.
+FORK_TIMEOUT_S = START_TIMEOUT_S / 2
+# Nice values. Beside one busy process, a child gets a third or a tenth of a core, so it always makes progress.
+URGENT_NICE = 3
+BACKGROUND_NICE = 10
 _EXIT_TIMEOUT_S = 2.0
 # Large enough for a report that contains a maximum-size protobuf message in base64.
 _LINE_BYTES = MESSAGE_BYTES * 3 // 2
@@ -68,11 +74,12 @@ class ChildProgram(Generic[Report]):
 
     Args:
         name: identifies the child in the log.
-        entry: the function to run, as `module:function`. Only the child imports it.
+        entry: the function to run, as `module:function`. The daemon does not import it.
         report_type: the type that the function passes to `Parent.report`.
         memory_bytes: the child's memory limit. The default suits work whose memory use grows with the store.
         grace_s: the time allowed for cleanup after SIGTERM. If 0, the child gets SIGKILL immediately.
         may_quote_records: its output and exception messages may contain record data, so omit them from errors and logs.
+        nice: added to the daemon's nice value. Use URGENT_NICE for work that protects data or that clients wait for.
         shares_session: keep the child in the daemon's session, because Linux may ignore priorities across sessions.
             Other children get their own session, so that Ctrl-C in a terminal reaches only the daemon.
     """
@@ -83,6 +90,7 @@ class ChildProgram(Generic[Report]):
     memory_bytes: int = max(CHILD_MEMORY_BYTES, _MACHINE_MEMORY_BYTES)
     grace_s: float = 0.0
     may_quote_records: bool = False
+    nice: int = BACKGROUND_NICE
     shares_session: bool = False
 
 
@@ -98,6 +106,7 @@ async def run_child(
     silence_s: float | None,
     directory: Path | None = None,
     user: str = "",
+    preloaded_modules: Sequence[str] = (),
 ) -> AsyncIterator[Child[Report]]:
     """Run a child process for the duration of the block. Raises ChildFailed if it cannot be started.
 
@@ -107,33 +116,29 @@ async def run_child(
         silence_s: the maximum time between two reports. Use None for a server, whose calls have their own deadlines.
         directory: where the child creates its temporary files.
         user: the user on whose behalf the child calls the nodes.
+        preloaded_modules: modules that the function will import lazily. The fork server imports them only once.
     """
-    child = await start_child(program, silence_s=silence_s, directory=directory, user=user)
-    async with contextlib.aclosing(child):
-        child.send_order(task)
-        yield child
-
-
-async def start_child(
-    program: ChildProgram[Report], *, silence_s: float | None, directory: Path | None = None, user: str = ""
-) -> Child[Report]:
-    """Start a child like `run_child`, but leave it to the caller to send the task with `send_order` and to close it."""
-    # Without -P, a user's module in the current directory could shadow one of our packages.
-    command = [sys.executable, "-P", "-m", f"{__package__}.child_main"]
-    command += [*program.entry.split(":"), str(os.getpid()), str(program.memory_bytes)]
+    module, function = program.entry.split(":")
+    environment = _build_environment(directory, user)
+    launch = ChildLaunch(
+        name=program.name,
+        module=module,
+        function=function,
+        preloaded_modules=list(preloaded_modules),
+        environment=[(os.fsencode(name), os.fsencode(value)) for name, value in environment.items()],
+        memory_bytes=program.memory_bytes,
+        open_files=resource.getrlimit(resource.RLIMIT_NOFILE),
+        nice=program.nice,
+        shares_session=program.shares_session,
+    )
     try:
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=PIPE,
-            stdout=PIPE,
-            stderr=PIPE,
-            limit=_LINE_BYTES,
-            env=_build_environment(directory, user),
-            start_new_session=not program.shares_session,
-        )
+        process = await fork_server.fork_child(launch, line_bytes=_LINE_BYTES, timeout_s=FORK_TIMEOUT_S)
     except OSError as error:
         raise ChildFailed(f"could not start a child process: {error}") from error
-    return Child(program, process, silence_s)
+    with contextlib.closing(process):
+        async with contextlib.aclosing(Child(program, process, silence_s)) as child:
+            child.send_order(task)
+            yield child
 
 
 def _build_environment(directory: Path | None, user: str) -> dict[str, str]:
@@ -153,8 +158,7 @@ def _build_environment(directory: Path | None, user: str) -> dict[str, str]:
 class Child(Generic[Report]):
     """A running child process. Iterate over it to receive its reports, from only one task at a time."""
 
-    def __init__(self, program: ChildProgram[Report], process: Process, silence_s: float | None) -> None:
-        assert process.stdin and process.stdout and process.stderr  # noqa: S101, PT018 — they are pipes
+    def __init__(self, program: ChildProgram[Report], process: ForkedChild, silence_s: float | None) -> None:
         self.pid = process.pid
         self._program = program
         self._process = process
@@ -194,9 +198,7 @@ class Child(Generic[Report]):
 
     def send_signal(self, signal_number: signal.Signals) -> None:
         """Send a signal if the process is still running. Reports that it already wrote are still delivered."""
-        if self._process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                self._process.send_signal(signal_number)
+        self._process.send_signal(signal_number)
 
     async def aclose(self) -> None:
         """Terminate the process. If this is cancelled, the process is killed without waiting out its grace period."""

@@ -21,6 +21,7 @@ import structlog
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import fix_mmap_threshold
+from quiesce_core.daemon.fork_server import fork_server
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.access import AUDIT_EVENT
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
@@ -47,6 +48,9 @@ def run_daemon_process(
         new_loop: the event loop factory. Defaults to asyncio's standard loop.
         insecure: allow connections to other machines without TLS.
     """
+    # Other users of this machine must not read the records.
+    os.umask(0o077)
+    fork_server.start()
     # Dump all thread stacks if the process crashes, or if systemd aborts it because it hangs.
     faulthandler.enable(_STDERR)
     if insecure:
@@ -57,8 +61,6 @@ def run_daemon_process(
     if key_file is not None:
         # Use the environment, because snapshot workers and restore drill nodes need the keys too.
         os.environ[KEY_FILE_VARIABLE] = str(key_file)
-    # Other users of this machine must not read the records.
-    os.umask(0o077)
 
     try:
         with asyncio.Runner(loop_factory=new_loop) as runner:
@@ -68,6 +70,7 @@ def run_daemon_process(
         # code to decide whether to restart the daemon.
         for signal_number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signal_number, signal.SIG_IGN)
+        fork_server.stop()
 
 
 def restart_process() -> NoReturn:
@@ -76,6 +79,7 @@ def restart_process() -> NoReturn:
     The PID stays the same, so the service manager does not notice. Call this from the main thread, because the
     parent-death signal is set only on that thread.
     """
+    fork_server.stop()
     os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_cli", *sys.argv[1:]])  # noqa: S606
 
 

@@ -12,7 +12,7 @@ from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher
 from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
-from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest, GetChangeLogResponse
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest, GetChangeLogResponse, SystemState
 from quiesce.internal.v1.checkpoints_pb2 import (
     ComputeContentIdRequest,
     ContentIdProgress,
@@ -30,6 +30,7 @@ from quiesce.v1.changes_pb2 import ChangeLogStatus, Replication, WatchRequest, W
 from quiesce.v1.node_pb2 import CheckpointPosition, RestoreNodeRequest, RestoreProgress
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.majority import MajorityReader
+from quiesce_core.server.system_cache import SystemCache
 
 # Workers report progress about once a second, so a worker that is silent for this long is considered dead.
 STREAM_IDLE_S = 60.0
@@ -46,6 +47,7 @@ class DaemonClient(AsyncClient):
     def __init__(self, addresses: str | Sequence[str], credentials: Credentials | None = None, **options: Any) -> None:
         super().__init__(addresses, follow_primary=False, **(credentials or get_daemon_credentials()), **options)
         self.admin = DaemonAdmin(self._calls)
+        self.system = SystemCache(self, self.admin.get_system_state)
 
 
 class DaemonAdmin(AsyncAdmin):
@@ -54,6 +56,10 @@ class DaemonAdmin(AsyncAdmin):
     def __init__(self, calls: CallDispatcher) -> None:
         super().__init__(calls)
         self._majority = MajorityReader(calls)
+
+    async def list_recent_members(self) -> node_pb2.MemberList:
+        """Return the members as of a few seconds ago. This usually needs no call, because the client watches them."""
+        return self._calls.discovery.get_recent_members() or (await self.members()).proto
 
     async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
         """Have the lease holder create a checkpoint of its store, and return the checkpoint's exact log position.
@@ -67,10 +73,6 @@ class DaemonAdmin(AsyncAdmin):
             OutcomeUnknown: the response was lost, so the log position is unknown.
         """
         return await self._calls.call_leader(internal_rpc.Checkpoints.Checkpoint(epoch=epoch, verify=verify))
-
-    async def delete_checkpoint(self, node_id: int, epoch: int) -> None:
-        """Remove a checkpoint from a node."""
-        await self._call_node(node_id, internal_rpc.Checkpoints.DeleteCheckpoint(epoch=epoch))
 
     async def check_repository(
         self,
@@ -165,11 +167,22 @@ class DaemonAdmin(AsyncAdmin):
         )
         return max(answers, key=get_progress)
 
-    async def get_documents_digest(self, class_name: str) -> bytes:
-        """Return the digest of a class in the `system` database, as confirmed by a majority."""
-        call = internal_rpc.ChangeLog.GetDocumentsDigest(class_name=class_name)
-        answers = await self._majority.read(call, f"the coordinator's documents of class {class_name}")
-        return answers[0].digest
+    async def get_system_state(self, class_names: Sequence[str], required_class: str) -> SystemState:
+        """Return the cluster's role and the checksums of classes in `system`, as confirmed by a majority.
+
+        If the replicas differ in a class, its checksum is left out, so that the other classes stay readable. Only for
+        `required_class`, which may be empty, are further replicas asked until a majority agrees.
+        """
+        answers = await self._majority.read(
+            internal_rpc.ChangeLog.GetSystemState(class_names=class_names),
+            f"the coordinator's documents of class {required_class}" if required_class else "the role of the cluster",
+            lambda answer: (answer.role, answer.checksums.get(required_class)),
+        )
+        newest = max(answers, key=lambda answer: answer.applied_index)
+        for name in class_names:
+            if len({answer.checksums[name] for answer in answers}) > 1:
+                del newest.checksums[name]
+        return newest
 
     async def get_replication(self) -> Replication:
         """Return the cluster's role as confirmed by a majority. It reflects all changes acknowledged so far."""

@@ -36,13 +36,9 @@ MAX_COMPARISONS = 12
 
 def compute_changes_digest(changes: Iterable[Change]) -> bytes:
     """Return the digest for `ChangeLog.ConfirmChanges`."""
-    return compute_sequence_digest(change.SerializeToString(deterministic=True) for change in changes)
-
-
-def compute_sequence_digest(values: Iterable[bytes]) -> bytes:
-    """Return a digest of a sequence of values that also covers their order and boundaries."""
     digest = blake3()
-    for value in values:
+    for change in changes:
+        value = change.SerializeToString(deterministic=True)
         digest.update(len(value).to_bytes(8) + value)
     return digest.digest()
 
@@ -275,7 +271,10 @@ class MajorityReader:
 
     async def _list_voters(self) -> list[str]:
         if time.monotonic() >= self._voters_expire_s:
-            member_list = await self._calls.call_any_node(rpc.Node.ListMembers())
+            # After a failure, the list that the client has been watching may be outdated too.
+            follows_failure = self._voters_expire_s == -math.inf
+            member_list = None if follows_failure else self._calls.discovery.get_recent_members()
+            member_list = member_list or await self._calls.call_any_node(rpc.Node.ListMembers())
             # Shuffle, so that a restarted archiver does not keep choosing the node that made its predecessor fail.
             members = self._calls.router.random.sample(list(member_list.members), len(member_list.members))
             # Query the leader last, because it is the busiest node.

@@ -21,7 +21,7 @@ import lz4.frame
 import msgspec
 from blake3 import blake3
 
-from quiesce_core._native import apply_delta, encode_delta, segment_signature
+from quiesce_core._native import apply_delta, encode_delta, segment_digest, segment_signature
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -132,7 +132,7 @@ def decompress(frame: bytes, raw_length: int, base: bytes = b"") -> bytes:
 def unpack_segment(frame: bytes, raw_length: int, digest: bytes, base: bytes = b"") -> bytes:
     """Decompress a segment and verify its digest. Raises MalformedObject."""
     raw = decompress(frame, raw_length, base)
-    if compute_digest(raw) != digest:
+    if segment_digest(raw) != digest:
         raise MalformedObject("the segment does not match its digest")
     return raw
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
 import structlog
@@ -25,7 +25,6 @@ from quiesce.errors import (
     DiskFailed,
     InvalidRequest,
     QuiesceError,
-    UnknownClass,
     UnknownDatabase,
     WrongCluster,
 )
@@ -36,28 +35,27 @@ from quiesce.limits import (
     CHANGE_LOG_KEPT_S,
     LARGE_RESPONSES,
     MEBIBYTE,
-    MESSAGE_BYTES,
     WATCHES,
 )
 from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import changes_pb2, changes_pb2_grpc
 from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
-from quiesce.v1.records_pb2 import ScanRequest, ScanResponse
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
-from quiesce_core.server.majority import compute_changes_digest, compute_sequence_digest
+from quiesce_core.server.majority import compute_changes_digest
 from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
-from quiesce_node.api.records import generate_scan_responses
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
 from quiesce_node.api.validation import validate_database_name
-from quiesce_node.api.views import ReadScheduler, get_online_database, send_stream_message
+from quiesce_node.api.views import ReadScheduler, send_stream_message
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.consensus import encode_protobuf_field
 from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store.change_log import ChangeLogView, build_change_log_status
+from quiesce_node.store.checkpoint_reader import read_cluster_tallies
 from quiesce_node.store.store import Store
 
 Result = TypeVar("Result")
@@ -150,14 +148,16 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         log_end = WatchToken(self._calls.cluster_id, state.position).to_message()
         return change_log_pb2.GetChangeLogResponse(status=build_change_log_status(state.change_log), log_end=log_end)
 
-    async def GetDocumentsDigest(
-        self, request: change_log_pb2.GetDocumentsDigestRequest, context: Context
-    ) -> change_log_pb2.GetDocumentsDigestResponse:
-        """Return a digest of the documents in one class of the `system` database, where coordinators keep state."""
+    async def GetSystemState(
+        self, request: change_log_pb2.GetSystemStateRequest, context: Context
+    ) -> change_log_pb2.SystemState:
+        """Return the checksums of classes in the `system` database, where coordinators keep their documents."""
         await self._await_read_barrier(context)
-        bodies = _iter_document_bodies(self._state.store, request.class_name)
-        digest = await self._read_store(lambda: compute_sequence_digest(bodies))
-        return change_log_pb2.GetDocumentsDigestResponse(digest=digest)
+        state = self._state.store.state
+        checksums = await self._read_store(lambda: _read_class_checksums(self._state.store, request.class_names))
+        return change_log_pb2.SystemState(
+            checksums=checksums, role=state.replication.role, applied_index=state.position.log_index
+        )
 
     async def SetChangeLog(self, request: change_log_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:
         """Turn the change log on or off."""
@@ -362,11 +362,14 @@ def _has_same_changes(store: Store, request: change_log_pb2.ConfirmChangesReques
     return compute_changes_digest(map(Change.FromString, values)) == request.digest
 
 
-def _iter_document_bodies(store: Store, class_name: str) -> Iterator[bytes]:
-    request = ScanRequest(database=SYSTEM, class_name=class_name, max_response_bytes=MESSAGE_BYTES)
-    with store.open_view() as view, contextlib.suppress(UnknownDatabase, UnknownClass):
-        for response in generate_scan_responses(view, request, get_online_database(view, SYSTEM)):
-            yield from (record.body for record in ScanResponse.FromString(response).records)
+def _read_class_checksums(store: Store, class_names: Iterable[str]) -> dict[str, bytes]:
+    checksums = dict.fromkeys(class_names, EMPTY_CHECKSUM)
+    with store.open_view() as view, contextlib.suppress(UnknownDatabase):
+        schema = view.get_schema(SYSTEM)
+        tallies = read_cluster_tallies(schema.definition, view.scan_meta)
+        for name in checksums.keys() & {definition.name for definition in schema.definition.classes}:
+            checksums[name] = sum_checksums([tallies[cluster].checksum for cluster in schema.list_cluster_ids(name)])
+    return checksums
 
 
 def _select_visible_changes(values: list[bytes], database: str) -> Iterator[bytes]:

@@ -46,6 +46,8 @@ from quiesce_node.worker.runner import CheckpointWorkers
 
 _DRAIN_CHECK_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
+# A follower usually applies an entry a few milliseconds after the leader.
+_FIRST_LAG_POLL_S = 0.001
 _MAX_LISTED_HOLDERS = 10
 
 
@@ -237,7 +239,12 @@ class NodeService(
         """Upload this node's checkpoint as a snapshot in a worker process, and stream the progress."""
         self.calls.check_cluster_id(context)
         # The leader may acknowledge the checkpoint command before this node has applied it.
-        await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        pause_s = _FIRST_LAG_POLL_S
+        while (entries_behind := request.log_index - self.consensus.get_status().applied_index) > 0:
+            if pause_s == _POLL_INTERVAL_S:
+                yield checkpoints_pb2.SnapshotProgress(entries_behind=entries_behind)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _POLL_INTERVAL_S)
         self.serving_control.refresh_lease()
         if self.identity.node_id in list_diverged_members(self.state.store.state):
             raise reasons.replica_diverged(
@@ -246,14 +253,6 @@ class NodeService(
         async with aclosing(self.workers.create_snapshot(request)) as reports:
             async for progress in reports:
                 yield progress
-
-    async def DeleteCheckpoint(
-        self, request: checkpoints_pb2.DeleteCheckpointRequest, context: Context
-    ) -> checkpoints_pb2.DeleteCheckpointResponse:
-        """Remove the checkpoint of an epoch, if it exists."""
-        self.calls.check_cluster_id(context)
-        await self.workers.remove_checkpoint(request.epoch)
-        return checkpoints_pb2.DeleteCheckpointResponse()
 
     async def ReleaseSpace(
         self, _request: node_pb2.ReleaseSpaceRequest, context: Context

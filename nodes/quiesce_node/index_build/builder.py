@@ -18,7 +18,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
 from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_core.base.durable_files import remove_tree
-from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
+from quiesce_core.daemon.children import URGENT_NICE, ChildFailed, ChildProgram, run_child
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
@@ -26,7 +26,11 @@ from quiesce_node.state.commands import to_failure_outcome
 from quiesce_node.state.databases import find_index_build
 
 SORTER = ChildProgram(
-    "index sorter", "quiesce_node.index_build.steps:report_build_steps", BuildIndex, may_quote_records=True
+    "index sorter",
+    "quiesce_node.index_build.steps:report_build_steps",
+    BuildIndex,
+    may_quote_records=True,
+    nice=URGENT_NICE,
 )
 # Without a retry limit, a sort that fills the disk would keep interrupting client writes.
 MAX_FAILED_SORTS = 3

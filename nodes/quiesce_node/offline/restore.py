@@ -23,8 +23,8 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby, islice
-from operator import attrgetter
 from pathlib import Path
 from typing import Protocol
 
@@ -88,7 +88,7 @@ from quiesce_node.offline.download_cache import DownloadCache
 from quiesce_node.raft import INDEX_STEP, initialise_log
 from quiesce_node.store import CheckpointReader, StoreLoader, keys
 from quiesce_node.store.loader import UnfitIndex
-from quiesce_node.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages, start_restore_workers
+from quiesce_node.store.restore_workers import PageSegment, start_restore_workers
 from quiesce_node.worker.walk import compute_store_table
 
 _log = structlog.get_logger("restore")
@@ -273,11 +273,10 @@ def load_store(
             if load.replication is not None:
                 loader.set_replication(load.replication)
             _fill_store(loader, load, index, term)
-        with CheckpointReader(loader.directory) as reader:
-            if reader.list_accounts() != accounts:
-                raise DamagedStore(path=data.store, detail="its users differ from the users in the snapshot")
-            table = read_back_store(reader, pool, load.report_check_progress)
-    load.compare_store(data.store, table)
+    with CheckpointReader(loader.directory) as reader:
+        if reader.list_accounts() != accounts:
+            raise DamagedStore(path=data.store, detail="its users differ from the users in the snapshot")
+        table = read_back_store(reader, load, data.store, worker_count)
 
     if load.point.has_changes:
         # The archived changes altered the data, so the snapshot's content id no longer applies.
@@ -323,11 +322,19 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
     load.report_index_progress(entries - system_entries)
 
 
-def read_back_store(reader: CheckpointReader, workers: RestoreWorkers, on_progress: Callable[[int], None]) -> PageTable:
-    """Read a restored store as a backup would, and return its digests. `on_progress` gets the running record count."""
-    table = compute_store_table(reader, lambda _: on_progress(0), with_records=False)
-    rows = [*table.rows, *digest_record_pages(reader, table.databases, workers, on_progress)]
-    return PageTable(table.databases, [], sorted(rows, key=attrgetter("sort_key")))
+def read_back_store(reader: CheckpointReader, load: SnapshotLoad, path: Path, cores: int) -> PageTable:
+    """Read a restored store as a backup would, and return its digests. Raises the errors of `load.compare_store`."""
+    read_table = partial(
+        compute_store_table, reader, lambda counts: load.report_check_progress(counts.records), cores=cores
+    )
+    table = read_table(tables=reader.open_table_reader())
+    try:
+        load.compare_store(path, table)
+    except QuiesceError:
+        # A mistake of the table reader must not prevent a restore.
+        table = read_table()
+        load.compare_store(path, table)
+    return table
 
 
 def _format_exclusion_options(databases: Sequence[str]) -> str:

@@ -200,9 +200,6 @@ class Scrubber:
                 node_id=self._identity.node_id,
                 choose_order=lambda: self._choose_limits_or_abort(store_id),
                 silence_s=max(self._period_ms, DAY_MS) / 1000,
-                # A verification (the extra pass when a replica is faulty) must not run at idle priority: a repair is
-                # waiting for it, and the remaining nodes are busier than usual until then.
-                idle=self._verification is not _Verification.RUNNING,
             )
         except _StepAborted:
             return
@@ -254,7 +251,9 @@ class Scrubber:
             raise _StepAborted
         if store_id != self._get_store_id() or self._verification is _Verification.WANTED:
             raise _StepAborted
-        return WorkerOrder(self._choose_rate(), self._has_clients())
+        # A verification (the extra pass when a replica is faulty) does not pause for clients, because a repair waits.
+        yields_to_clients = self._has_clients() and self._verification is not _Verification.RUNNING
+        return WorkerOrder(self._choose_rate(), yields_to_clients)
 
     def _choose_rate(self) -> int:
         """Return the worker's read rate limit in bytes per second, or 0 for no limit."""

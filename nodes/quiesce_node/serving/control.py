@@ -56,7 +56,6 @@ class ServingControl:
 
     Args:
         set_health: updates the health status, which tells clients whether to use this node.
-        on_soft_drain: called when a backup has drained this node.
     """
 
     def __init__(
@@ -68,7 +67,6 @@ class ServingControl:
         proposals: Proposer,
         leadership: NodeLeadership,
         set_health: Callable[[bool], Awaitable[None]],
-        on_soft_drain: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up the controller that takes this node out of service, for example during a drain, and brings it back."""
         # The cluster's drain lease as of the last refresh. It may be for another node.
@@ -81,7 +79,6 @@ class ServingControl:
         self._proposals = proposals
         self._leadership = leadership
         self._set_health = set_health
-        self._on_soft_drain = on_soft_drain
         self._wake = asyncio.Event()
         # Briefly set when the drained node changes, and when this node stops.
         self._drain_changed = asyncio.Event()
@@ -200,9 +197,6 @@ class ServingControl:
                 "drained", epoch=own_lease.epoch, owner=own_lease.owner, reason=own_lease.reason, soft=own_lease.soft
             )
             self._step_gate(LeaseGranted(own_lease.epoch, f"{own_lease.reason}, for {own_lease.owner}", own_lease.soft))
-            if own_lease.soft:
-                # Backups use soft drains, so this is the cue to start the snapshot worker early.
-                self._on_soft_drain()
 
     def _step_gate(self, event: ServingEvent) -> None:
         old_state = self._gate.state

@@ -97,6 +97,8 @@ class ReplicatedState:
         self._unsynced_bytes = 0
         # The last lease seen by the change notification, so that `on_lease_changed` is only called for changes.
         self._notified_lease = self.store.state.lease
+        # Whether a checkpoint was taken since then. Its lease may begin and end within one batch of entries.
+        self._has_new_checkpoint = False
 
         # The previous process may have stopped between the end of a lease and the deletion of its checkpoint.
         with close_on_error(self.store.close):
@@ -329,6 +331,7 @@ class ReplicatedState:
         if log_position is not None:
             hit_failpoint("node.checkpoint.applied")
             self.checkpoints.create(self.store, log_position.epoch)
+            self._has_new_checkpoint = True
             hit_failpoint("node.checkpoint.taken")
             self.on_checkpoint(log_position.epoch, log_position)
             hit_failpoint("node.checkpoint.noted")
@@ -349,11 +352,13 @@ class ReplicatedState:
 
     def _notify_lease_change(self) -> None:
         lease = self.store.state.lease
-        if lease is self._notified_lease:
-            return
-        self._notified_lease = lease
-        self.checkpoints.remove_all_except(self._get_lease_epoch())
-        self.on_lease_changed(lease)
+        has_changed = lease is not self._notified_lease
+        if has_changed or self._has_new_checkpoint:
+            self._has_new_checkpoint = False
+            self.checkpoints.remove_all_except(self._get_lease_epoch())
+        if has_changed:
+            self._notified_lease = lease
+            self.on_lease_changed(lease)
 
 
 class UserStopwatch:

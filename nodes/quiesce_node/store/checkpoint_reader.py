@@ -13,16 +13,20 @@ from operator import itemgetter
 from pathlib import Path
 
 from quiesce.errors import DamagedStore
+from quiesce.indexing import plan_index
 from quiesce.internal.v1.peer_pb2 import Account, Membership
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce_core._native import next_segment, segment_checksum
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, sum_checksums
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META, PAGES, RECORDS, Engine, close_on_error, translate_rocksdb_error
+from quiesce_node.store.index_entries import find_irregular_key_owners
 from quiesce_node.store.metadata import read_state_and_definitions
+from quiesce_node.store.table_reader import TableReader
 
 # A function that yields the keys and values in the META column family, from `begin` (inclusive) to `end` (exclusive).
 MetaScan = Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]]
@@ -133,9 +137,6 @@ class SnapshotReader:
         """Return the record clusters whose records `iter_owner_pages` reads."""
         if not (indexes := _list_dictionaries(database)):
             return set()
-        # Imported lazily, as in `iter_owner_pages`.
-        from quiesce_core.schema.compiled_schema import CompiledSchema
-
         schema = CompiledSchema(database)
         return {cluster for index in indexes for cluster in schema.list_cluster_ids(index.class_name)}
 
@@ -147,11 +148,6 @@ class SnapshotReader:
         """
         if not (indexes := _list_dictionaries(database)):
             return
-        # Imported lazily, because these modules would double a worker's import time.
-        from quiesce.indexing import plan_index
-        from quiesce_core.schema.compiled_schema import CompiledSchema
-        from quiesce_node.store.index_entries import find_irregular_key_owners
-
         schema = CompiledSchema(database)
         for index in sorted(indexes, key=lambda index: index.id):
             plan = plan_index(database.id, index)
@@ -188,8 +184,7 @@ class SnapshotReader:
 
     def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         """Yield the segments of a page as (bytes, number of records). Format: docs/formats/snapshot.md."""
-        begin = keys.RECORD.pack(database_id, cluster, page << keys.PAGE_SHIFT)
-        end = keys.RECORD.pack(database_id, cluster, (page + 1) << keys.PAGE_SHIFT)
+        begin, end = keys.get_page_range(database_id, cluster, page)
         rows = self._engine.open_bulk_iterator(RECORDS, end)
         try:
             rows.seek(begin)
@@ -232,6 +227,10 @@ class CheckpointReader(SnapshotReader):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def open_table_reader(self) -> TableReader:
+        """Return a faster reader for the records, whose results the caller must verify."""
+        return TableReader(self._engine)
 
     def close(self) -> None:
         """Close the files."""

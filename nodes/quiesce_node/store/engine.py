@@ -82,7 +82,7 @@ Batch = WriteBatch
 _LOST_DATA = re.compile(r"No such file|While pread.*Input/output error")
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
 # Parses the `rocksdb.sstables` property, which is needed because `live_files` omits each table's column family.
-_TABLE_LISTING = re.compile(r"^--- level (\d+) |^ \d+:(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
+_TABLE_LISTING = re.compile(r"^--- level (\d+) |^ (\d+):(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
 
 
 class KeyRange(NamedTuple):
@@ -108,6 +108,8 @@ class Table(NamedTuple):
     size_bytes: int
     first_key: bytes
     last_key: bytes
+    # The number in the file's name.
+    number: int = 0
 
 
 class Cursor:
@@ -390,7 +392,7 @@ class Engine:
     # --- disk space. Any thread may call these methods, even on a closed engine, which reports no tables.
 
     def list_tables(self, family: str) -> Sequence[Table]:
-        """Return the tables of a column family."""
+        """Return the tables of a column family by level. Level 0 is ordered newest first, and the others by key."""
         version = self._read_number(family, "current-super-version-number")
         cached_version, tables = self._tables.get(family, (None, ()))
         column_family = self._families.get(family)
@@ -681,11 +683,11 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
 
 def _parse_tables(listing: str) -> Iterator[Table]:
     level = 0
-    for level_number, size, first_key, last_key in _TABLE_LISTING.findall(listing):
+    for level_number, number, size, first_key, last_key in _TABLE_LISTING.findall(listing):
         if level_number:
             level = int(level_number)
         else:
-            yield Table(level, int(size), bytes.fromhex(first_key), bytes.fromhex(last_key))
+            yield Table(level, int(size), bytes.fromhex(first_key), bytes.fromhex(last_key), int(number))
 
 
 def _compute_memtable_bytes(workspace_bytes: int) -> int:

@@ -138,6 +138,12 @@ def get_database_range(database: int) -> tuple[bytes, bytes]:
     return DATABASE.pack(database), get_prefix_end(DATABASE.pack(database))
 
 
+def get_page_range(database_id: int, cluster: int, page: int) -> tuple[bytes, bytes]:
+    """Return the range of the record keys in a page."""
+    begin = RECORD.pack(database_id, cluster, page << PAGE_SHIFT)
+    return begin, RECORD.pack(database_id, cluster, (page + 1) << PAGE_SHIFT)
+
+
 def get_cluster_range(database: int, cluster: int) -> tuple[bytes, bytes]:
     """Return the key range of a record cluster in the column families for records and pages."""
     prefix = CLUSTER.pack(database, cluster)

@@ -23,6 +23,7 @@ from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce_core._native import segment_checksum
 from quiesce_core.base import durable_files
+from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce_core.snapshot.pages import (
@@ -38,7 +39,6 @@ from quiesce_node.store.index_sort import BATCH_BYTES, IndexSorter
 from quiesce_node.store.metadata import STORE_FORMAT, encode_database
 from quiesce_node.store.restore_workers import (
     PageSegment,
-    RestoreWorkers,
     spool_segments,
     write_record_table,
     write_spooled_table,
@@ -48,6 +48,10 @@ from quiesce_node.store.store import Store
 # The size limits for one table file, before compression.
 MIN_TABLE_BYTES = 8 << 20
 MAX_TABLE_BYTES = 128 << 20
+# The tables that may wait for each worker. A second one keeps the worker from idling while the loader is busy.
+_QUEUED_TABLES = 2
+# The loader writes the indexes alone at the end. A longer queue gives the workers something to do meanwhile.
+_QUEUED_TABLES_WITH_INDEX = 6
 
 
 class UnfitIndex(Exception):
@@ -70,7 +74,7 @@ class StoreLoader:
         DiskFailed, OSError: a disk operation failed, or the disk is full.
     """
 
-    def __init__(self, directory: Path, next_database: int = 1, workers: RestoreWorkers | None = None) -> None:
+    def __init__(self, directory: Path, next_database: int = 1, workers: ProcessPool | None = None) -> None:
         """Create a store in an empty directory, to be bulk loaded by a restore. `next_database` is the next free id."""
         if directory.exists() and any(directory.iterdir()):
             raise reasons.directory_not_empty(path=directory)
@@ -175,13 +179,24 @@ class StoreLoader:
             table_segments = self._load_segments_for_table(database_id, cluster, chain([first], remaining))
             path = self._allocate_table_path()
             self._record_tables.append(path)
-            if self._workers is not None and self._workers.has_capacity():
+            queue_length = self._choose_queue_length(database_id, cluster)
+            if self._workers is not None and self._workers.has_capacity(queue_length):
                 # Pass the segments to the worker process through a temporary file.
                 spool_path = path.with_suffix(".segments")
                 spool_segments(spool_path, table_segments)
                 self._workers.submit(partial(write_spooled_table, path, key_prefix, spool_path))
             else:
                 write_record_table(path, key_prefix, table_segments)
+
+    def _choose_table_bytes(self) -> int:
+        # Keep each table small relative to the total, because all workers end up waiting for the last table.
+        return min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
+
+    def _choose_queue_length(self, database_id: int, cluster: int) -> int:
+        if not self._indexes_by_cluster[database_id, cluster]:
+            return _QUEUED_TABLES
+        # The waiting tables are temporary files, whose total size has the same limit in both cases.
+        return min(_QUEUED_TABLES_WITH_INDEX, _QUEUED_TABLES * MAX_TABLE_BYTES // self._choose_table_bytes())
 
     def _hash_segments(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> Iterator[PageSegment]:
         for page, raw in segments:
@@ -196,9 +211,7 @@ class StoreLoader:
         Stops once the file is large enough, and leaves the remaining segments for the next call. Each segment is also
         registered with the loader: it updates the record cluster's counters, and its index keys go to the sorter.
         """
-        # Keep each table small relative to the total, because all workers end up waiting for the last table.
-        table_bytes = min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
-        end_bytes = self._loaded_bytes + table_bytes
+        end_bytes = self._loaded_bytes + self._choose_table_bytes()
         is_standby = keys.REPLICATION in self._messages
         for page, raw in segments:
             next_position, count = self._counters[database_id, cluster]

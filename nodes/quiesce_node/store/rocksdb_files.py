@@ -53,6 +53,11 @@ def check_manifest(directory: Path) -> LogEnd | None:
     return end
 
 
+def list_wal_files(directory: Path) -> list[Path]:
+    """Return the write-ahead logs of a RocksDB directory, oldest first."""
+    return sorted(directory.glob("*.log"), key=lambda path: (len(path.name), path.name))
+
+
 def check_wal_order(directory: Path) -> None:
     """Check that each write-ahead log begins at a higher sequence number than the one before it.
 
@@ -63,7 +68,7 @@ def check_wal_order(directory: Path) -> None:
         DiskFailed: a disk operation failed.
     """
     previous_sequence = 0
-    for path in sorted(directory.glob("*.log"), key=lambda path: (len(path.name), path.name)):
+    for path in list_wal_files(directory):
         if sequence := _read_first_sequence(path):
             if sequence <= previous_sequence:
                 raise DamagedStore(path=path, detail="it contains the data of an older write-ahead log")

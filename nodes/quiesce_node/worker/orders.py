@@ -1,7 +1,6 @@
 """The worker's side of the supervision in `process.py`: it applies resource limits, and cleans up when stopped.
 
-The daemon sends these limits as "orders" whenever they change. Every backup has to wait for its worker's imports, so
-this module imports neither asyncio nor gRPC.
+The daemon sends these limits as "orders" whenever they change.
 """
 
 from __future__ import annotations

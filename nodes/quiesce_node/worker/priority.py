@@ -1,12 +1,9 @@
 """Keeps workers from competing with the node's clients for CPU, disk and memory.
 
-A worker starts at idle priority, so it only gets CPU time that no other process wants. Even then it slows down other
-processes, because they share CPU caches and memory. While the node has clients, the worker therefore also pauses when
-the CPUs are contended. It does not pause on a drained node, because the other nodes serve reads and form the quorum.
-
-On a permanently busy machine, an idle-priority worker starves, and an unprivileged process cannot raise its priority
-again. The daemon therefore measures the worker's CPU share, and replaces a starving worker with one that has a higher
-priority (`process.py`).
+Each kind of worker has a fixed nice value (`ChildProgram.nice`), which guarantees progress on a busy machine. On a
+drained node, the worker runs at full speed, because the other nodes serve reads and form the quorum. While the node
+serves clients, the worker also limits its own CPU time. No priority could do that in a container, where a worker that
+exhausts the CPU quota stops the node as well.
 
 A checkpoint's table files are hard links to the store's files, so the node and the worker share them in the OS page
 cache. The worker evicts only the pages that it added, so that the data that clients need stays cached.
@@ -24,15 +21,13 @@ import sys
 import time
 from pathlib import Path
 
-from quiesce_core.base.cgroups import count_usable_cores
+from quiesce_core.base.cgroups import count_usable_cores, read_cpu_limit
 from quiesce_core.base.throttle import Throttle
 
-# When competing with one busy process, a worker at this nice value gets about a tenth of a CPU.
-NICE = 10
-# Clients do notice a worker at `NICE`, so an idle-priority worker is replaced only if its CPU share is much lower.
-_MIN_CPU_SHARE = 0.03
-# The period over which the CPU share is measured. The first period includes the worker's startup.
-SHARE_WINDOW_S = 10.0
+# The share of the node's CPU time that a worker may use while the node serves clients.
+SERVING_CPU_SHARE = 0.25
+# A long step, such as loading a large page table, must not be followed by a pause that looks like a hang.
+_MAX_PAUSE_S = 1.0
 
 # ioprio_set(2) has no wrapper in libc, and its number depends on the architecture.
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30}
@@ -40,59 +35,15 @@ _IOPRIO_WHO_PROCESS = 1
 _IOPRIO_LOWEST_BEST_EFFORT = (2 << 13) | 7
 
 
-def lower_priority(pid: int, *, idle: bool) -> bool:
-    """Lower the CPU priority of a newly started process. Return whether it now has idle priority.
-
-    The process gets the nice value `NICE` instead if `idle` is false, if the system does not allow idle priority, or
-    if the system does not report the CPU times that are needed to detect starvation.
-    """
-    with contextlib.suppress(OSError):
-        if idle and any(ProcessorTimer(os.getpid()).measure_ns()):
-            os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
-            return True
-    with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, pid, NICE)
-    return False
-
-
 def lower_disk_priority() -> None:
-    """Give the calling worker the lowest I/O priority that still guarantees progress.
-
-    By default, Linux derives the I/O priority from the CPU priority. That puts an idle-priority process in the idle
-    I/O class, in which each request can wait for ten seconds on a busy disk.
-    """
+    """Give the calling worker the lowest I/O priority that still guarantees progress."""
     syscall_number = _IOPRIO_SET.get(platform.machine())
     if sys.platform == "linux" and syscall_number is not None:
         ctypes.CDLL(None).syscall(syscall_number, _IOPRIO_WHO_PROCESS, 0, _IOPRIO_LOWEST_BEST_EFFORT)
 
 
-# Do not yield after tiny segments, because on a busy machine it takes a long time to get the CPU back.
-_MIN_YIELD_BYTES = 64 << 10
-
-
-def yield_processor(work_bytes: int) -> None:
-    """If this process has idle priority, yield the CPU after processing a segment of `work_bytes`.
-
-    Linux sometimes schedules an idle-priority process while others are waiting, and lets it run until the next timer
-    tick. Without these calls, that raised the clients' p99 latency by half. If a CPU is free, they return immediately.
-    """
-    if work_bytes >= _MIN_YIELD_BYTES and os.sched_getscheduler(0) == os.SCHED_IDLE:
-        os.sched_yield()
-
-
-# The length of a pause, as a multiple of the time that the worker spent waiting for a CPU.
-_PAUSE_FACTOR = 2
-# The longest pause, as a multiple of the time that the worker ran. This bounds the slowdown of a backup.
-_MAX_PAUSE_FACTOR = 9
-# Each sample reads one file per thread, so samples are rate-limited, and taken only while there are clients.
-_SAMPLE_INTERVAL_S = 0.01
-
-
 class YieldingThrottle(Throttle):
-    """Limits a worker's read rate, and pauses the worker while the node's clients need the CPUs.
-
-    Contention is measured as the time spent waiting for a CPU, so there are no pauses while a CPU is free. Only
-    idle-priority workers pause: a worker with a higher priority must be guaranteed to finish.
+    """Limits a worker's read rate, and also its CPU time while the node serves clients.
 
     Attributes:
         has_clients, is_drained: the values from the latest `WorkerOrder`. They may be set from any thread.
@@ -102,99 +53,27 @@ class YieldingThrottle(Throttle):
         super().__init__(bytes_per_s)
         self.has_clients = True
         self.is_drained = False
-        self._measured_at = time.monotonic()
-        self._timer = ProcessorTimer(os.getpid())
-        self._timer.measure_ns()
-        self._had_clients = True
+        self._allowed_cores = SERVING_CPU_SHARE * read_cpu_limit()
+        # When the last pause ended, and the CPU time of all threads that the pauses have made up for.
+        self._resumed_s = time.monotonic()
+        self._cpu_s = time.process_time()
 
     def consume(self, size_bytes: int) -> None:
-        """Wait until the rate limit allows another `size_bytes`, and pause if clients need the CPUs."""
+        """Wait until the rate limit allows another `size_bytes`, and the worker is within its share of CPU time."""
         super().consume(size_bytes)
-        if time.monotonic() >= self._measured_at + _SAMPLE_INTERVAL_S:
-            time.sleep(self._compute_pause_s())
-            self._measured_at = time.monotonic()
+        cpu_s = time.process_time()
+        if self.has_clients and not self.is_drained:
+            due_s = self._resumed_s + (cpu_s - self._cpu_s) / self._allowed_cores
+            time.sleep(min(max(0.0, due_s - time.monotonic()), _MAX_PAUSE_S))
+        self._resumed_s = time.monotonic()
+        self._cpu_s = cpu_s
 
     def choose_cores(self) -> int:
-        """Return how many cores the worker may use.
-
-        A serving node allows at most two, because clients may arrive at any time, and idle priority does not prevent
-        reader processes from exhausting a container's CPU quota.
-        """
+        """Return how many cores the worker may use. A serving node allows two at most, because clients may arrive."""
         cores = count_usable_cores()
         if self.is_drained:
             return cores
         return min(cores, 1 if self.has_clients else 2)
-
-    def _compute_pause_s(self) -> float:
-        """Return how long to pause, in proportion to the time spent waiting for a CPU since the last sample."""
-        had_clients = self._had_clients
-        self._had_clients = self.has_clients and not self.is_drained
-        if not self._had_clients:
-            return 0.0
-        run_ns, wait_ns = self._timer.measure_ns()
-        # Discard the first sample after a period without clients, because it covers that entire period.
-        should_yield = had_clients and wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE
-        if not should_yield:
-            return 0.0
-        return min(_PAUSE_FACTOR * wait_ns, _MAX_PAUSE_FACTOR * run_ns) / 1e9
-
-
-class ProcessorShare:
-    """Detects CPU starvation by comparing how long a process runs with how long it is runnable."""
-
-    def __init__(self, pid: int) -> None:
-        self._timer = ProcessorTimer(pid)
-        self._next_check_s = time.monotonic() + SHARE_WINDOW_S
-
-    def is_starved(self) -> bool:
-        """Return whether the process got almost none of the CPU time it wanted in the last `SHARE_WINDOW_S` seconds.
-
-        Time spent waiting for the disk or for the rate limit does not count as starvation.
-        """
-        if time.monotonic() < self._next_check_s:
-            return False
-        self._next_check_s = time.monotonic() + SHARE_WINDOW_S
-        run_ns, wait_ns = self._timer.measure_ns()
-        return wait_ns > SHARE_WINDOW_S / 2 * 1e9 and run_ns < _MIN_CPU_SHARE * (run_ns + wait_ns)
-
-
-class ProcessorTimer:
-    """Measures how long the threads of a process run, and how long they wait for a CPU.
-
-    The kernel discards a thread's statistics when it exits, so the sum over all threads can decrease. Each thread is
-    therefore compared with its own previous values.
-    """
-
-    def __init__(self, pid: int) -> None:
-        self._pid = pid
-        self._times_ns: dict[int, tuple[int, int]] = {}
-
-    def measure_ns(self) -> tuple[int, int]:
-        """Return (run time, wait time) since the last call, or since the process started. Neither is ever negative."""
-        earlier_ns = self._times_ns
-        self._times_ns = read_thread_times_ns(self._pid)
-        run_ns = wait_ns = 0
-        for thread, (thread_run_ns, thread_wait_ns) in self._times_ns.items():
-            earlier_run_ns, earlier_wait_ns = earlier_ns.get(thread, (0, 0))
-            # The difference can be negative if a thread id was reused.
-            run_ns += max(0, thread_run_ns - earlier_run_ns)
-            wait_ns += max(0, thread_wait_ns - earlier_wait_ns)
-        return run_ns, wait_ns
-
-
-def read_thread_times_ns(pid: int) -> dict[int, tuple[int, int]]:
-    """Return (run time, CPU wait time) by thread id, for all threads of a process and its descendants."""
-    times_ns: dict[int, tuple[int, int]] = {}
-    # A thread or the process may exit at any time.
-    with contextlib.suppress(OSError):
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(OSError):
-                run_ns, wait_ns, _ = (thread / "schedstat").read_text().split()
-                times_ns[int(thread.name)] = int(run_ns), int(wait_ns)
-                # Include child processes, because the worker itself just sleeps while its readers are starving.
-                for child in (thread / "children").read_text().split():
-                    times_ns |= read_thread_times_ns(int(child))
-    return times_ns
 
 
 # Evicting costs one system call per uncached range, so do it only after reading at least this much.

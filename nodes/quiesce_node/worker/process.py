@@ -1,14 +1,12 @@
-"""Runs a worker process at idle priority, and restarts it at a higher priority if it is starved of CPU time.
+"""Runs a worker process, and keeps it informed of its resource limits.
 
-The daemon lowers the priority as soon as the process exists, because even a worker's imports affected client latency.
 This module runs in the daemon. Its counterpart in the worker is `orders.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.metadata import distributions
 
@@ -17,13 +15,8 @@ import structlog
 from quiesce import __version__, reasons
 from quiesce.text import DAY_MS
 from quiesce_core.daemon.child_protocol import Report
-from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, start_child
+from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_node.worker.orders import WorkerOrder
-from quiesce_node.worker.priority import (
-    NICE,
-    ProcessorShare,
-    lower_priority,
-)
 
 # When a client arrives, the node signals the worker to start yielding within this time.
 _POLL_S = 0.1
@@ -40,15 +33,6 @@ class WorkerProgram(ChildProgram[Report]):
     is_result: Callable[[Report], bool] = lambda _: True
 
 
-async def start_worker(
-    program: WorkerProgram[Report], *, idle: bool = True, silence_s: float = _SILENCE_S
-) -> tuple[Child[Report], bool]:
-    """Start a worker, which waits for its task. Return it, and whether it has idle priority. Raises ChildFailed."""
-    child = await start_child(program, silence_s=silence_s)
-    # At this point, the child's interpreter is still starting up.
-    return child, lower_priority(child.pid, idle=idle)
-
-
 async def run_worker(
     program: WorkerProgram[Report],
     task: object,
@@ -57,13 +41,9 @@ async def run_worker(
     choose_order: Callable[[], WorkerOrder],
     on_report: Callable[[Report], None] = lambda _: None,
     silence_s: float = _SILENCE_S,
-    idle: bool = True,
-    early_start: Awaitable[tuple[Child[Report], bool]] | None = None,
+    preloaded_modules: Sequence[str] = (),
 ) -> Report:
     """Run a worker process to completion, and return its final report. The process is always gone afterwards.
-
-    The worker starts at idle priority, so that it does not slow down clients. If a busy node starves it of CPU time,
-    it is replaced by a new worker at the nice value `NICE`. The loop therefore runs at most twice.
 
     Args:
         program: the type of worker.
@@ -71,11 +51,10 @@ async def run_worker(
         node_id: used in error messages.
         choose_order: polled ten times per second for the worker's resource limits (its "order"). It raises an error
             to stop the worker.
-        on_report: receives each report. The counts restart from 0 if the worker is replaced.
+        on_report: receives each report.
         silence_s: how long the worker may go without reporting. The default is long, because one page can take hours
             at a low rate limit. The coordinator has its own, shorter timeout.
-        idle: try idle priority first. Otherwise, start at the nice value `NICE`.
-        early_start: a pending `start_worker` call, made before the task was known, to use instead of a new process.
+        preloaded_modules: see `run_child`.
 
     Raises:
         SnapshotWorkerFailed: the worker could not be started, crashed, or stopped reporting.
@@ -89,22 +68,10 @@ async def run_worker(
                 return report
         raise ChildFailed("its process sent no result")
 
-    start = early_start or start_worker(program, idle=idle, silence_s=silence_s)
     try:
-        while True:
-            child, runs_at_idle_priority = await start
-            async with contextlib.aclosing(child):
-                child.send_order(task)
-                priority = "idle" if runs_at_idle_priority else f"nice {NICE}"
-                _log.info(f"{program.name} started", pid=child.pid, priority=priority)
-                reader = asyncio.create_task(read_result(child))
-                has_finished = await _supervise(child, reader, choose_order, may_starve=runs_at_idle_priority)
-                if has_finished:
-                    return reader.result()
-                _log.warning(f"{program.name} is starved of CPU time; restarting at a higher priority", pid=child.pid)
-            # This raises an error if the work was cancelled while the starved worker was exiting.
-            choose_order()
-            start = start_worker(program, idle=False, silence_s=silence_s)
+        async with run_child(program, task, silence_s=silence_s, preloaded_modules=preloaded_modules) as child:
+            _log.info(f"{program.name} started", pid=child.pid, nice=program.nice)
+            return await _supervise(child, asyncio.create_task(read_result(child)), choose_order)
     except ChildFailed as failure:
         raise reasons.snapshot_worker_failed(
             node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}"
@@ -112,20 +79,17 @@ async def run_worker(
 
 
 async def _supervise(
-    child: Child[Report], reader: asyncio.Task[Report], choose_order: Callable[[], WorkerOrder], *, may_starve: bool
-) -> bool:
-    """Send changed resource limits to a worker until `reader` finishes. Return False if the worker starves first."""
-    share = ProcessorShare(child.pid)
+    child: Child[Report], reader: asyncio.Task[Report], choose_order: Callable[[], WorkerOrder]
+) -> Report:
+    """Send changed resource limits to a worker until `reader` finishes, and return its result."""
     sent_order = None
     try:
         while not reader.done():
             order = choose_order()
             if order != sent_order and child.send_order(order):
                 sent_order = order
-            if may_starve and share.is_starved():
-                return False
             await asyncio.wait([reader], timeout=_POLL_S)
-        return True
+        return reader.result()
     finally:
         reader.cancel()
         await asyncio.gather(reader, return_exceptions=True)

@@ -101,7 +101,15 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
                 on_index_read=reporter.report_packs,
             )
 
-            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, throttle.choose_cores())
+            builder = SnapshotBuilder(
+                source,
+                repository,
+                reusable,
+                throttle,
+                report_progress,
+                throttle.choose_cores(),
+                source.open_table_reader(),
+            )
             parameters = SnapshotRequest(
                 request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
             )

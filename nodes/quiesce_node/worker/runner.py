@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,9 +30,9 @@ from quiesce.internal.v1.checkpoints_pb2 import (
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Report
-from quiesce_core.daemon.children import Child, ChildFailed
+from quiesce_core.daemon.children import URGENT_NICE
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.data_directory import DataDirectory
@@ -40,7 +40,7 @@ from quiesce_node.state.leases import get_drained_node_id
 from quiesce_node.store import Store, StoreState, StoreView
 from quiesce_node.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
 from quiesce_node.worker.orders import WorkerOrder
-from quiesce_node.worker.process import WorkerProgram, run_worker, start_worker
+from quiesce_node.worker.process import WorkerProgram, run_worker
 from quiesce_node.worker.programs import CheckpointTask
 from quiesce_node.worker.walk import select_databases
 
@@ -48,15 +48,18 @@ SNAPSHOT = WorkerProgram(
     "snapshot worker",
     "quiesce_node.worker.programs:create_snapshot",
     SnapshotProgress,
+    nice=URGENT_NICE,
     is_result=lambda report: bool(report.manifest_draft),
 )
 VERIFICATION = WorkerProgram(
     "verification worker",
     "quiesce_node.worker.programs:verify_checkpoint",
     ContentIdProgress,
+    nice=URGENT_NICE,
     is_result=lambda report: bool(report.content_id),
 )
 _Request = TakeSnapshotRequest | ComputeContentIdRequest
+_BUCKET_MODULE = "quiesce_core.repository.storage.bucket"
 _POLL_INTERVAL_S = 1.0
 # If the caller falls behind, the oldest reports are dropped. That is harmless, because reports contain running totals.
 _MAX_UNREAD_REPORTS = 16
@@ -120,12 +123,6 @@ class CheckpointWorkers:
     _shutdown_error: Unavailable | None = field(default=None, init=False)
     # The epoch of the latest checkpoint, and its digests. After a restart, a worker reads them from the checkpoint.
     _digests: tuple[int, Future[CheckpointDigests]] | None = field(default=None, init=False)
-    _early_start: asyncio.Task[tuple[Child[Any], bool]] | None = field(default=None, init=False)
-
-    def start_snapshot_worker_early(self) -> None:
-        """Start a worker ahead of time, so that its imports overlap with the drain. `run` stops it if it is unused."""
-        if self._early_start is None and self._shutdown_error is None:
-            self._early_start = asyncio.create_task(start_worker(SNAPSHOT))
 
     async def create_snapshot(self, request: TakeSnapshotRequest) -> AsyncGenerator[SnapshotProgress]:
         """Run the snapshot worker and yield its progress. A later request replaces this one, and reuses its uploads.
@@ -179,15 +176,9 @@ class CheckpointWorkers:
             self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
     async def run(self) -> None:
-        """Clean up periodically until cancelled.
-
-        This stops a worker that was started early but never used. If the disk is full, it also deletes a checkpoint
-        that is only needed to verify another replica's snapshot.
-        """
+        """Whenever the disk is full, delete a checkpoint that only verifies another replica's snapshot."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
-            if not self._is_drained():
-                await self._stop_unused_worker()
             lease = self.get_lease()
             if lease is None or lease.node_id == self.node_id:
                 continue
@@ -209,21 +200,9 @@ class CheckpointWorkers:
         reason = Unavailable(addresses=f"node {self.node_id}", seconds=0, detail="the node is being stopped")
         self._shutdown_error = reason
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values()))
-        await self._stop_unused_worker()
 
     def _is_drained(self) -> bool:
         return get_drained_node_id(self.get_lease()) == self.node_id
-
-    def _take_early_start(self) -> asyncio.Task[tuple[Child[Any], bool]] | None:
-        start = self._early_start
-        self._early_start = None
-        return start
-
-    async def _stop_unused_worker(self) -> None:
-        if start := self._take_early_start():
-            with suppress(ChildFailed):
-                child, _ = await start
-                await child.aclose()
 
     async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
         """Start a worker, replacing any running worker of the same type, and yield its reports.
@@ -288,8 +267,7 @@ class CheckpointWorkers:
                 raise worker.stop_reason
             return WorkerOrder(request.rate_limit, self.has_clients(), self._is_drained())
 
-        # A snapshot worker process may already have been launched when the drain began, to save its startup time.
-        start = self._take_early_start() if program is SNAPSHOT else None
+        uses_bucket = isinstance(request, TakeSnapshotRequest) and is_bucket_address(request.repository)
         try:
             await run_worker(
                 program,
@@ -297,7 +275,7 @@ class CheckpointWorkers:
                 node_id=self.node_id,
                 choose_order=get_limits_or_abort,
                 on_report=on_report,
-                early_start=start,
+                preloaded_modules=[_BUCKET_MODULE] if uses_bucket else [],
             )
         except QuiesceError as error:
             # Losing the lease removes the checkpoint, which may be why the worker failed. If so, raise the real cause.

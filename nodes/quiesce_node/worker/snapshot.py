@@ -1,7 +1,7 @@
 """Builds a snapshot in the worker process: reads the changed pages, uploads new content, and drafts the manifest.
 
-`SnapshotBuilder.run` is the entry point. `CheckpointWalk` reads and compresses the segments, possibly in several reader
-processes. `SegmentPipeline` receives them in order, deduplicates them, and adds the new ones to packs, which
+`SnapshotBuilder.run` is the entry point. `CheckpointWalk` reads and compresses the segments, possibly in several
+threads. `SegmentPipeline` receives them in order, deduplicates them, and adds the new ones to packs, which
 `PackUploader` uploads in threads. `TableBuilder` records the location of every segment in the page table.
 """
 
@@ -40,6 +40,7 @@ from quiesce_core.snapshot.manifest import (
     summarise_databases,
 )
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, TableDatabase, compute_table_content_id
+from quiesce_node.store.table_reader import TableReader
 from quiesce_node.worker.deltas import EncodedSegment, SignatureFetcher, SignedBase, encode_segment
 from quiesce_node.worker.reuse import ReusableContent, SegmentLocation
 from quiesce_node.worker.uploads import PackUploader
@@ -69,12 +70,13 @@ class SnapshotBuilder:
         throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
         cores: int = 1,
+        tables: TableReader | None = None,
     ) -> None:
         self._source = source
         self._repository = repository
         self._reusable = reusable
         self._progress = progress
-        self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores)
+        self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores, tables)
         self._last_table: PageTable | None = None
         self._counts_lock = threading.Lock()
         self._pages_done_at_last_pack = 0

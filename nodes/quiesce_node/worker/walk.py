@@ -2,7 +2,7 @@
 
 A page counts as unchanged if its stamp, the log index of its last change, matches the base snapshot. The result is
 verified against the checkpoint's "tallies": the record count and rolling checksum of each record cluster. A mismatch
-may be caused by a wrong stamp or base, so the walk then reads all records again without relying on either. If the
+may be caused by a wrong stamp, base or table reader, so the walk then reads all records again without them. If the
 mismatch persists, the walk fails, so a record that was corrupted on disk never ends up in a snapshot.
 
 `compute_content_id` and `compute_store_content_id` use the same walk to compute a content id without uploading.
@@ -12,19 +12,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedStore, UnknownDatabase
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.v1.databases_pb2 import Database
-from quiesce_core._native import segment_checksum
+from quiesce_core._native import segment_checksum, segment_digest
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.snapshot.checksums import (
     RecordTally,
     Tallies,
@@ -33,7 +33,6 @@ from quiesce_core.snapshot.checksums import (
     digest_tallies,
     tally_table,
 )
-from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,
@@ -43,14 +42,16 @@ from quiesce_core.snapshot.pages import (
     compute_table_content_id,
     encode_database_segments,
 )
+from quiesce_node.store.table_reader import TableReader
 from quiesce_node.worker.deltas import EncodedSegment, SignedBase, VersionReused
-from quiesce_node.worker.priority import yield_processor
 from quiesce_node.worker.reuse import BaseSnapshot, SegmentLocation
 
-# Each reader process holds a segment in memory, and a single process fills the packs for all readers.
-_MAX_READERS = 8
-# How many pages each reader may run ahead of the throttle. Starting a reader for fewer pages is not worthwhile.
-PAGES_PER_READER = 16
+# One thread fills the packs for all others, and each thread holds a few segments in memory.
+_MAX_THREADS = 8
+_SEGMENTS_PER_THREAD = 2
+# Bounds the unchanged pages that wait behind a page that is still being read.
+_MAX_PENDING_PAGES = 1024
+Result = TypeVar("Result")
 # A page table row that has no pack location yet, and the result of `SegmentSink.encode_segment`.
 ReadSegment = tuple[SegmentRow, EncodedSegment | None]
 
@@ -60,6 +61,29 @@ class _PageTask(NamedTuple):
     page: tuple[int, int, int]
     stamp: int
     bases: dict[int, SignedBase]
+
+
+class _PendingPage(NamedTuple):
+    add_to_sink: Callable[[], None]
+    # Whether the page is being read, and will hold a segment in memory until it is added.
+    is_read: bool = False
+
+
+class _SegmentThreads:
+    """The threads that read and encode segments. With one core there are none, and the consumer does the work."""
+
+    def __init__(self, cores: int) -> None:
+        count = min(cores, _MAX_THREADS)
+        self._executor = ThreadPoolExecutor(count, "segments") if count > 1 else None
+        self.read_ahead = count * _SEGMENTS_PER_THREAD if self._executor else 0
+
+    def submit(self, work: Callable[[], Result]) -> Callable[[], Result]:
+        """Start `work`, and return a function that waits for its result."""
+        return self._executor.submit(work).result if self._executor else work
+
+    def close(self) -> None:
+        if self._executor:
+            self._executor.shutdown(cancel_futures=True)
 
 
 class TallyMismatch(Exception):
@@ -98,7 +122,7 @@ class SnapshotCounts:
 class CheckpointWalk:
     """Visits the pages of a checkpoint. `progress` is called after every page, and may raise an error to cancel.
 
-    With more than one core, the walk forks reader processes, so `source` must be read-only.
+    `tables` is a faster way to read the records of `source`. It is not used again after a mismatch.
     """
 
     def __init__(
@@ -108,9 +132,11 @@ class CheckpointWalk:
         throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
         cores: int = 1,
+        tables: TableReader | None = None,
     ) -> None:
         self._source = source
         self._cores = cores
+        self._tables = tables
         self._base = base
         self._throttle = throttle
         self._progress = progress
@@ -118,8 +144,6 @@ class CheckpointWalk:
         self.counts = SnapshotCounts()
         # If False, pages are found by scanning the records, and every page is read instead of taken from the base.
         self.trusts_stamps = True
-        # If False, only the database definitions and the owner pages are visited.
-        self.with_records = True
 
     def begin(self, log_position: ManifestPosition, database_names: tuple[str, ...]) -> list[Database]:
         """Prepare the walk, and return the databases to read. An empty `database_names` selects all databases.
@@ -151,8 +175,8 @@ class CheckpointWalk:
     def build_checked_table(self, databases: Sequence[Database], build_table: Callable[[], PageTable]) -> PageTable:
         """Build a page table, and verify it against the store's record counts and rolling checksums.
 
-        An incremental pass relies on the page stamps and the base snapshot, either of which may be wrong. After a
-        mismatch, the table is therefore built once more, this time by reading every record.
+        The first pass relies on the page stamps, the base snapshot and the table reader, which may be wrong. After a
+        mismatch, the table is therefore built once more, this time by reading every record through RocksDB.
 
         Args:
             databases: the result of `begin`.
@@ -172,6 +196,7 @@ class CheckpointWalk:
             if not self.trusts_stamps:
                 raise TallyMismatch(difference)
             self.trusts_stamps = False
+            self._tables = None
             self.counts.reread_reason = difference
             self.restart(databases)
 
@@ -188,8 +213,6 @@ class CheckpointWalk:
 
     def _iter_pages(self, database: Database) -> Iterable[tuple[int, int, int]]:
         """Return (record cluster, page, stamp) for each page of records that this pass must visit."""
-        if not self.with_records:
-            return ()
         if self.trusts_stamps:
             return self._source.iter_page_stamps(database.id)
         return self._source.iter_occupied_pages(database.id)
@@ -197,47 +220,66 @@ class CheckpointWalk:
     def visit_pages(self, databases: Sequence[Database], sink: SegmentSink) -> None:
         """Pass every segment of the databases to `sink`, in page table order.
 
-        Forked reader processes read and encode the changed pages a bounded distance ahead. Their results are consumed
-        in order, so the packs do not depend on the number of readers. With one core or few pages, this process does
-        the reading itself. Raises DamagedStore, PoolProcessFailed, and any error from `sink`.
+        Threads read and encode the changed pages a bounded distance ahead. Their results are consumed in order, so the
+        packs do not depend on the number of threads. Raises DamagedStore, and any error from `sink`.
         """
-
-        def read_page(task: _PageTask) -> Iterator[ReadSegment]:
-            database_number, cluster, page = task.page
-            segments = self._source.iter_page_segments(databases[database_number].id, cluster, page)
-            return _encode_page(task, segments, sink)
-
-        cores = min(self._cores, _MAX_READERS, self.counts.pages_total // PAGES_PER_READER)
-        reader_count = cores if cores > 1 else 0
-        # A forked process does not inherit the worker's other threads, so `read_page` must not use anything that they
-        # might have locked: the repository, the throttle, or the pipes to the daemon.
-        with closing(ProcessPool(read_page, reader_count, "fork")) as readers:
-            pending: deque[Callable[[], None]] = deque()
-            for add_to_sink in self._submit_pages(databases, sink, readers):
-                pending.append(add_to_sink)
-                if len(pending) > reader_count * PAGES_PER_READER:
-                    add_oldest_to_sink = pending.popleft()
-                    add_oldest_to_sink()
-            for add_to_sink in pending:
-                add_to_sink()
+        with closing(_SegmentThreads(self._cores)) as threads:
+            pending: deque[_PendingPage] = deque()
+            read_count = 0
+            for page in self._submit_pages(databases, sink, threads):
+                pending.append(page)
+                read_count += page.is_read
+                while read_count > threads.read_ahead or len(pending) > (_MAX_PENDING_PAGES if read_count else 0):
+                    oldest = pending.popleft()
+                    read_count -= oldest.is_read
+                    oldest.add_to_sink()
+            for page in pending:
+                page.add_to_sink()
 
     def _submit_pages(
-        self, databases: Sequence[Database], sink: SegmentSink, readers: ProcessPool[_PageTask, ReadSegment]
-    ) -> Iterator[Callable[[], None]]:
-        """Submit the changed pages to the readers. For every page, yield a function that passes it to `sink`."""
+        self, databases: Sequence[Database], sink: SegmentSink, threads: _SegmentThreads
+    ) -> Iterator[_PendingPage]:
+        """Yield every page in order, and start reading those that have changed."""
         for database_number, database in enumerate(databases):
-            yield partial(self._add_definition, database_number, database, sink)
+            yield _PendingPage(partial(self._add_definition, database_number, database, sink))
             # The owner pages of dictionary indexes are computed from the records on disk. Always read those record
             # clusters, so that the checksums verify the same data.
             dictionary_clusters = self._source.list_dictionary_clusters(database)
             for cluster, page, stamp in self._iter_pages(database):
                 unchanged_segments = self._find_unchanged_segments(database, cluster, page, stamp)
                 if unchanged_segments is not None and cluster not in dictionary_clusters:
-                    yield partial(self._reuse_page, database_number, unchanged_segments, sink)
+                    yield _PendingPage(partial(self._reuse_page, database_number, unchanged_segments, sink))
                 else:
                     key = database_number, cluster, page
-                    segments = readers.submit(_PageTask(key, stamp, sink.fetch_bases(key)))
-                    yield partial(self._add_page, segments, sink)
+                    task = _PageTask(key, stamp, sink.fetch_bases(key))
+                    segments = self._start_reading(database.id, task, sink, threads)
+                    yield _PendingPage(partial(self._add_page, segments, sink), is_read=True)
+
+    def _start_reading(
+        self, database_id: int, task: _PageTask, sink: SegmentSink, threads: _SegmentThreads
+    ) -> Iterator[ReadSegment]:
+        """Let a thread read a page with the table reader. If it cannot, the returned iterator reads through RocksDB."""
+        _, cluster, page = task.page
+
+        def read_from_tables() -> list[ReadSegment] | None:
+            segments = self._tables.read_page(database_id, cluster, page) if self._tables else None
+            return None if segments is None else list(_encode_page(task, segments, sink))
+
+        def iter_segments() -> Iterator[ReadSegment]:
+            if (encoded_segments := wait_for_tables()) is not None:
+                yield from encoded_segments
+                return
+            # A page of large records can hold gigabytes, so it is streamed.
+            pending: deque[Callable[[], ReadSegment]] = deque()
+            for number, (raw, records) in enumerate(self._source.iter_page_segments(database_id, cluster, page)):
+                pending.append(threads.submit(partial(_encode_segment, task, number, raw, records, sink)))
+                if len(pending) > threads.read_ahead // _SEGMENTS_PER_THREAD:
+                    yield pending.popleft()()
+            while pending:
+                yield pending.popleft()()
+
+        wait_for_tables = threads.submit(read_from_tables)
+        return iter_segments()
 
     def _add_definition(self, database_number: int, database: Database, sink: SegmentSink) -> None:
         """Add a database's metadata pages: its definition, and the owner pages of its dictionary indexes."""
@@ -295,32 +337,30 @@ class CheckpointWalk:
 
 
 def _encode_page(task: _PageTask, segments: Iterable[tuple[bytes, int]], sink: SegmentSink) -> Iterator[ReadSegment]:
-    """Hash and compress a page's segments, given as (raw bytes, record count). Yield each with its page table row.
+    """Encode a page's segments, given as (raw bytes, record count), one after another."""
+    return (_encode_segment(task, number, raw, records, sink) for number, (raw, records) in enumerate(segments))
 
-    This does all the work that needs the raw bytes, so they never have to leave the reader process. The sink fills in
-    each row's pack location later.
-    """
+
+def _encode_segment(task: _PageTask, segment: int, raw: bytes, records: int, sink: SegmentSink) -> ReadSegment:
+    """Hash and compress a segment, and return it with its page table row. The sink fills in the pack location later."""
     database_number, cluster, page = task.page
-    for segment, (raw, records) in enumerate(segments):
-        yield_processor(len(raw))
-        # DATABASE_PAGE is a pseudo record cluster for database metadata, so it has no records to checksum.
-        checksum = b"" if cluster == DATABASE_PAGE else segment_checksum(page, raw)
-        row = SegmentRow(
-            database=database_number,
-            cluster=cluster,
-            page=page,
-            segment=segment,
-            digest=compute_digest(raw),
-            records=records,
-            raw_length=len(raw),
-            pack=0,
-            offset=0,
-            stored_length=0,
-            stamp=task.stamp,
-            checksum=checksum,
-        )
-        yield row, sink.encode_segment(row, raw, task.bases.get(segment))
-        yield_processor(len(raw))
+    # DATABASE_PAGE is a pseudo record cluster for database metadata, so it has no records to checksum.
+    checksum = b"" if cluster == DATABASE_PAGE else segment_checksum(page, raw)
+    row = SegmentRow(
+        database=database_number,
+        cluster=cluster,
+        page=page,
+        segment=segment,
+        digest=segment_digest(raw),
+        records=records,
+        raw_length=len(raw),
+        pack=0,
+        offset=0,
+        stored_length=0,
+        stamp=task.stamp,
+        checksum=checksum,
+    )
+    return row, sink.encode_segment(row, raw, task.bases.get(segment))
 
 
 def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[Database]:
@@ -361,14 +401,14 @@ def compute_store_table(
     progress: Callable[[SnapshotCounts], None],
     database_names: tuple[str, ...] = (),
     *,
-    with_records: bool = True,
+    cores: int = 1,
+    tables: TableReader | None = None,
 ) -> PageTable:
     """Return the page table, without pack locations, that a snapshot of the given databases (default: all) would have.
 
-    If `with_records` is false, the table covers only the definitions and the owner pages.
+    See `CheckpointWalk` for `cores` and `tables`.
     """
-    walk = CheckpointWalk(source, None, Throttle(0), progress)
-    walk.with_records = with_records
+    walk = CheckpointWalk(source, None, Throttle(0), progress, cores, tables)
     return _build_digest_table(walk, select_databases(source.list_databases(), database_names))
 
 
@@ -457,7 +497,7 @@ class SegmentSink(Protocol):
         """Return a page's delta bases by segment number."""
 
     def encode_segment(self, row: SegmentRow, raw: bytes, base: SignedBase | None) -> EncodedSegment | None:
-        """Encode a segment for `add_segment`. This may run in a reader process, so it must have no side effects."""
+        """Encode a segment for `add_segment`. This may run in any thread, so it must have no side effects."""
 
     def add_segment(self, row: SegmentRow, encoded: EncodedSegment | None) -> bool:
         """Receive a segment that was read. Return whether its content is new."""

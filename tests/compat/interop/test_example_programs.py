@@ -156,6 +156,7 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(BUILD_S + 2 * RUN_S)
+@pytest.mark.long
 def test_program_in_java(cluster: Cluster, tmp_path: Path) -> None:
     workshop = ExampleProject(tmp_path, "java", "mvn")
     workshop.fetch("mvn", "-q", "-B", "dependency:resolve")

@@ -22,7 +22,7 @@ from tests.support.errors import raises_error
 # While the file `bug` exists, the archiver raises an exception that no code expects.
 _PLANT_BUG = """
 import pathlib, sys
-if "quiesce_coordinator.upkeep.archiver" in sys.orig_argv:
+if "coordinator" in sys.orig_argv:
     from quiesce_core.base import failpoints
     def fail(name):
         if name == "archive.append.before" and pathlib.Path(__file__).with_name("bug").exists():

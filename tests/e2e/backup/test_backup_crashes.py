@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dev.harness.cluster import Cluster, set_variables
-from dev.harness.launcher import KEEP_PRIORITY_VARIABLE
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import QuiesceError
@@ -29,7 +28,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster with some records. Each test leaves all of its nodes running."""
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        set_variables(**{KEEP_PRIORITY_VARIABLE: "1"}),
         Cluster(directory, coordinator_options=OPTIONS, repositories=REPOSITORIES) as running,
         running.client() as client,
     ):

@@ -21,8 +21,6 @@ from tests.support.e2e.people import DATABASE, make_database, person
 
 PEOPLE = 3_000
 
-pytestmark = pytest.mark.usefixtures("real_children")
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

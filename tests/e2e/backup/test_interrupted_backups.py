@@ -15,7 +15,6 @@ import pytest
 from dev.harness.archiving import turn_on, wait_until_restorable
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
-from dev.harness.launcher import KEEP_PRIORITY_VARIABLE
 from dev.harness.s3_proxy import Fault, Proxy, running_proxy
 from dev.harness.s3_server import S3Server
 from dev.harness.waiting import until
@@ -81,7 +80,6 @@ def run_site(s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s:
     (directory / "key").write_text(key)
     with pytest.MonkeyPatch.context() as patch, running_proxy(s3.endpoint) as proxy:
         patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))
-        patch.setenv(KEEP_PRIORITY_VARIABLE, "1")
         set_store_timeouts(patch, outage_s=outage_s, silence_s=4, max_pause_s=0.5, min_bytes_per_s=min_bytes_per_s)
         create_repository(s3.address(prefix), {"cluster": key}, 1)
         options = {"repository": s3.address(prefix, proxy.endpoint), "stall-timeout": f"{STALL_MS}ms", "lease": "8s"}

@@ -24,8 +24,6 @@ SERVING = node_pb2.SERVING_STATE_SERVING
 DRAINED = node_pb2.SERVING_STATE_DRAINED
 BODIES = [b"%d" % number * 100 for number in range(3_000)]
 
-pytestmark = pytest.mark.usefixtures("real_children")
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -59,7 +57,12 @@ async def drain_and_checkpoint(nodes):
     drain = node_pb2.AcquireLeaseRequest(node_id=out_id, owner="test", reason="a test", ttl_ms=60_000)
     epoch = (await typed(leader.node.AcquireLease(drain, timeout=10))).epoch
     await nodes[out_id].is_in(DRAINED)
-    await typed(leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=epoch), timeout=10))
+    position = await typed(leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=epoch), timeout=10))
+
+    async def has_applied_checkpoint():
+        return (await nodes[out_id].status()).applied_index >= position.index or None
+
+    await async_until(has_applied_checkpoint)
     return leader, out_id, epoch
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -87,7 +88,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     assert len(set(held.values())) == 1
     assert len(held[out]) == 64
 
-    daemon.delete_checkpoint(out, lease.epoch)
+    shutil.rmtree(cluster.data(out) / "checkpoints" / str(lease.epoch))
     with raises_error(reasons.no_checkpoint):
         list(daemon.compute_content_id(out, request))
     cluster.nodes[out].kill()

@@ -130,7 +130,7 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
 
 def workers(cluster: Cluster) -> list[int]:
     """Return the process ids of the workers that make a snapshot; others only attest."""
-    return [pid for node in cluster.nodes.values() for pid in node.find_children("create_snapshot")]
+    return [pid for node in cluster.nodes.values() for pid in node.find_children("snapshot worker")]
 
 
 @pytest.mark.promise("P9", fault="SIGSTOP of a worker during a collection")

@@ -25,11 +25,7 @@ pytestmark = pytest.mark.timeout(600)
 
 def count_workers(cluster: Cluster) -> int:
     logs = "".join(node.log.read_text() for node in cluster.nodes.values())
-    # On a busy machine, a node replaces a starved worker. The two count as one.
-    return sum(
-        logs.count(f"{name} worker started") - logs.count(f"{name} worker is starved of CPU time")
-        for name in ("snapshot", "verification")
-    )
+    return sum(logs.count(f"{name} worker started") for name in ("snapshot", "verification"))
 
 
 def list_damaged(report: HealthReport) -> list[int]:

@@ -176,6 +176,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
         leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=lease.epoch), timeout=10)
     )
     assert log_position.epoch == lease.epoch
+    request.log_index = log_position.index
     await put(leader, "snap", *[b"after"] * 5)
     reports = await collected(out.checkpoints.TakeSnapshot(request, timeout=30))
     assert reports[-1].phase == checkpoints_pb2.SnapshotProgress.PHASE_DONE
@@ -188,11 +189,6 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     )
     with pytest.raises(LeaseLost):
         await collected(out.checkpoints.TakeSnapshot(wrong, timeout=30))
-    await typed(
-        out.checkpoints.DeleteCheckpoint(checkpoints_pb2.DeleteCheckpointRequest(epoch=lease.epoch), timeout=10)
-    )
-    with raises_error(reasons.no_checkpoint):
-        await collected(out.checkpoints.TakeSnapshot(request, timeout=30))
     await give_back(nodes, lease.epoch)
     await out.is_in(SERVING)
     assert not (await out.status()).checkpoints

@@ -28,7 +28,7 @@ LIMIT = 40 << 20
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, real_children: None) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"spool-directory": str(directory / "spool"), "spool-limit": str(LIMIT), "max-imports-exports": "3"}
     with Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running:

@@ -45,7 +45,6 @@ START = 1_795_000_000_000 // DAY * DAY
 KEPT = 40
 DEADLINES = JobTimeouts(
     lease_ms=30 * MINUTE,
-    drain_ms=MINUTE,
     stall_ms=20 * MINUTE,
     recover_ms=MINUTE,
     poll_ms=500,

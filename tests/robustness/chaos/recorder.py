@@ -21,6 +21,10 @@ class Recorder:
         self.counts: Counter[tuple[str, str]] = Counter()
         # Times of acknowledged writes, in seconds.
         self.acknowledged: list[float] = []
+        # When each backup began and ended whose snapshot was restored and checked, in seconds.
+        self.checked_backups: list[tuple[float, float]] = []
+        # Why the other backups failed.
+        self.backup_failures: Counter[str] = Counter()
         # The greatest log index in any answer. A request that begins now must get at least this index.
         self.floor = 0
         # By client: writes with an unknown outcome that the client settles before its next call ends.

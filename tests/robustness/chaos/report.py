@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from statistics import median
 
 from tests.robustness.chaos.nemesis import Nemesis, StepMeasurement
 from tests.robustness.chaos.recorder import Recorder
 
+_SNAPSHOTS_PER_MINUTE = 2
 # Minimum number of answered operations per minute. After the faults, the clients continue until they reach it.
 _MIN_PER_MINUTE = {
     ("read", "ok"): 60,
@@ -23,7 +25,6 @@ _MIN_PER_MINUTE = {
     ("audit", "ok"): 10,
     ("sql payment", "ok"): 10,
     ("sql audit", "ok"): 4,
-    ("snapshot", "ok"): 1,
     ("stale read", "ok"): 30,
     ("write sent twice", "ok"): 15,
     ("burst", "ok"): 15,
@@ -39,8 +40,38 @@ def too_little(recorder: Recorder, minutes: float) -> list[str]:
     ]
 
 
+def _count_snapshots_under_faults(recorder: Recorder, conductor: Nemesis) -> int:
+    """Count the checked snapshots whose backups were running at some time between a fault's start and its healing."""
+    return sum(
+        any(step.begun_s < ended_s and began_s < step.healed_s for step in conductor.steps)
+        for began_s, ended_s in recorder.checked_backups
+    )
+
+
+def too_few_snapshots(recorder: Recorder, conductor: Nemesis) -> list[str]:
+    """Return a shortcoming if the run proves too little about backups. Only the time of the faults counts."""
+    if not conductor.steps:
+        return []
+    minutes = (conductor.steps[-1].healed_s - conductor.steps[0].begun_s) / 60
+    required = math.ceil(_SNAPSHOTS_PER_MINUTE * minutes)
+    count = _count_snapshots_under_faults(recorder, conductor)
+    if count >= required:
+        return []
+    return [f"{count} snapshots were taken under faults, but {minutes:.1f} minutes of faults require {required}"]
+
+
+def _backups(recorder: Recorder, conductor: Nemesis) -> list[str]:
+    if not recorder.checked_backups and not recorder.backup_failures:
+        return []
+    return [
+        f"{_count_snapshots_under_faults(recorder, conductor)} of the checked snapshots were taken under faults.",
+        *(f"{count} backups failed with {cause}." for cause, count in recorder.backup_failures.most_common()),
+        "",
+    ]
+
+
 def report(recorder: Recorder, conductor: Nemesis) -> str:
-    return "\n".join([*_operations(recorder), "", *_faults(recorder, conductor)])
+    return "\n".join([*_operations(recorder), "", *_backups(recorder, conductor), *_faults(recorder, conductor)])
 
 
 def _operations(recorder: Recorder) -> list[str]:

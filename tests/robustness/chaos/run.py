@@ -23,7 +23,7 @@ from tests.robustness.chaos.network import Network
 from tests.robustness.chaos.nodes import NamespacedCluster, Nodes
 from tests.robustness.chaos.recorder import Recorder
 from tests.robustness.chaos.recovery_points import RecoveryPointCheck
-from tests.robustness.chaos.report import report, too_little
+from tests.robustness.chaos.report import report, too_few_snapshots, too_little
 from tests.robustness.chaos.standby_site import StandbySite
 from tests.robustness.chaos.workload_context import Contents, Workload, WorkloadContext
 from tests.robustness.chaos.workloads.key_pool import DATABASE
@@ -129,7 +129,11 @@ async def run(
         if standby:
             await standby.nodes.end_all()
         recorder.write_histories(directory / "history.txt", _histories(workloads))
-    shortcomings = [*too_little(recorder, minutes), *_unproven(conductor, names)]
+    shortcomings = [
+        *too_little(recorder, minutes),
+        *too_few_snapshots(recorder, conductor),
+        *_unproven(conductor, names),
+    ]
     text = report(recorder, conductor)
     if standby:
         shortcomings += operator.list_shortcomings()

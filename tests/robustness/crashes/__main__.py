@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import atexit
-import os
 import random
 import secrets
 import signal
@@ -21,7 +20,7 @@ from pathlib import Path
 
 from dev.harness.cluster import use_test_certificate
 from dev.harness.daemon import Daemon
-from dev.harness.launcher import REAL_CHILDREN_VARIABLE, Launcher
+from dev.harness.launcher import Launcher
 from tests.robustness.crashes.archive_crashes import list_archive_cases
 from tests.robustness.crashes.crash_case import (
     COORDINATOR,
@@ -134,7 +133,6 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     certificates = tempfile.TemporaryDirectory(prefix="crashes-")
     use_test_certificate(Path(certificates.name))
-    os.environ[REAL_CHILDREN_VARIABLE] = "1"
     Daemon.launcher = Launcher()
     atexit.register(Daemon.launcher.close)
     if options.storm:

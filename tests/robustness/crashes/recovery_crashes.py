@@ -194,7 +194,7 @@ class RecoveryCrashes:
             field.start(standby)
             self._wait_for_end(known_ids)
             finished = read()
-            children = coordinator.find_children("run_recovery")
+            children = coordinator.find_children("recovery")
             self._file.unlink()
             field.expect(lambda: not any(map(_is_alive, children)), REACHED_S, "the old child ends")
             coordinator.resume()
@@ -208,7 +208,7 @@ class RecoveryCrashes:
             self._file.unlink()
             field.start(leader)
         elif victim == CHILD_DIES:
-            [child] = coordinator.find_children("run_recovery")
+            [child] = coordinator.find_children("recovery")
             os.kill(child, signal.SIGKILL)
         else:
             with self._connect() as recoveries:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from dev.harness.cluster import set_variables, use_test_certificate
 from dev.harness.daemon import Daemon
-from dev.harness.launcher import KEEP_PRIORITY_VARIABLE, MEMTABLE_VARIABLE, Launcher
+from dev.harness.launcher import MEMTABLE_VARIABLE, Launcher
 from quiesce_core.base.parent_death import set_parent_death_signal
 from tests.robustness.disk_damage.cases import Case
 from tests.robustness.disk_damage.files import Damage, Target
@@ -58,7 +58,6 @@ def _prepare_launcher() -> Iterator[None]:
             "XDG_CONFIG_HOME": directory,
             # A coordinator that is killed leaves its temporary files.
             "TMPDIR": directory,
-            KEEP_PRIORITY_VARIABLE: "1",
             MEMTABLE_VARIABLE: str(_MEMTABLE_BYTES),
         }
         with set_variables(**variables), contextlib.closing(Launcher()) as Daemon.launcher:

@@ -4,4 +4,4 @@ Each target is a module with a function `check(data)` and its first inputs, `SEE
 failure. So is an answer that differs from that of the Python code which the native code replaces or guards.
 """
 
-TARGETS = ("documents", "messages", "patterns")
+TARGETS = ("documents", "messages", "patterns", "tables")

@@ -9,7 +9,7 @@ import pytest
 
 from dev.harness.cluster import set_variables, use_test_certificate, without_test_certificate
 from dev.harness.daemon import Daemon
-from dev.harness.launcher import KEEP_PRIORITY_VARIABLE, Launcher
+from dev.harness.launcher import Launcher
 from tests.robustness.power_cuts.machine import Machine, enter_mount_namespace
 from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.sampling import EXHAUSTIVE
@@ -35,7 +35,7 @@ def monitor(namespace_error: OSError | None, tmp_path_factory: pytest.TempPathFa
 @pytest.fixture(scope="package", autouse=True)
 def hooked_launcher(monitor: SyncMonitor, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Launcher]:
     with (
-        set_variables(LD_PRELOAD=str(monitor.library), **{KEEP_PRIORITY_VARIABLE: "1"}),
+        set_variables(LD_PRELOAD=str(monitor.library)),
         without_test_certificate(),
         contextlib.closing(Launcher()) as launcher,
     ):

@@ -18,7 +18,6 @@ from random import Random
 
 from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import Cluster, set_variables
-from dev.harness.launcher import KEEP_PRIORITY_VARIABLE
 from dev.harness.s3_proxy import Proxy, running_proxy
 from dev.harness.s3_server import BUCKET, S3Server
 from dev.harness.waiting import PATIENCE, until
@@ -95,7 +94,7 @@ class _Scenario:
         self._deleted_objects: set[str] = set()
         self._first_restorable_index = 0
         self._had_long_outage = False
-        self._variables = {TEST_VARIABLE: json.dumps(plan.store_timeouts), KEEP_PRIORITY_VARIABLE: "1"}
+        self._variables = {TEST_VARIABLE: json.dumps(plan.store_timeouts)}
         self.steps = [f"Seed {plan.seed}: {plan}"]
         self.counts: Counter[str] = Counter()
 

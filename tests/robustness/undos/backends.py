@@ -272,7 +272,7 @@ class RealProcesses:
             return call.result()
 
     def _kill(self) -> None:
-        [child] = self._cluster.coordinator.find_children("run_recovery")
+        [child] = self._cluster.coordinator.find_children("recovery")
         if self._random.random() < 0.5:
             self._cluster.coordinator.kill()
         with contextlib.suppress(ProcessLookupError):

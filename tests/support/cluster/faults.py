@@ -52,6 +52,7 @@ class Faults:
         self._add_points(client, skipped=dir(client.raw))
         self._add_points(client.raw)
         self._add_points(client.admin)
+        self._add_points(client.system)
 
     def _add_points(self, client: object, skipped: Container[str] = ()) -> None:
         """Add the points to all public methods of a client that call the cluster."""

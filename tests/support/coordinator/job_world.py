@@ -13,12 +13,13 @@ from unittest.mock import patch
 
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind
+from quiesce.internal.v1.change_log_pb2 import SystemState
 from quiesce.internal.v1.checkpoints_pb2 import ContentIdProgress, GetClientLatencyResponse, SnapshotProgress
 from quiesce.records import RID
 from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
 from quiesce.v1.backup_job_pb2 import PUBLICATION_IN_DOUBT, CreateBackupRequest
-from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease
 from quiesce_coordinator.cluster_state.documents import StoredDocument
@@ -31,7 +32,7 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from tests.support.virtual_time import JumpingLoop
 
-TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)
+TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000)
 NODES = (1, 2, 3)
 # The first three leave open whether the call has had its effect.
 ERRORS: tuple[ErrorKind, ...] = (
@@ -226,7 +227,7 @@ class Coordinator:
 
     def __init__(self, world: World, start_delay_s: float) -> None:
         self.world = world
-        self.admin = self.known = self
+        self.admin = self.system = self.known = self
         # The leases that it was told of and has not tried to release.
         self.held: set[int] = set()
         self.has_open_request = False
@@ -250,8 +251,8 @@ class Coordinator:
 
     ensure_class = prune = check_lineage_conflicts = build_manifest_fields = check_repository = load
 
-    async def get_replication(self) -> Replication:
-        return Replication(role=CLUSTER_ROLE_PRIMARY)
+    async def read_state(self) -> SystemState:
+        return SystemState(role=CLUSTER_ROLE_PRIMARY)
 
     # --- leadership and store
 
@@ -383,9 +384,6 @@ class Coordinator:
         self.held.discard(epoch)
         self.has_open_request = False
         await world.call(lambda: world.lease and world.lease.epoch == epoch and world.take_lease_away())
-
-    async def delete_checkpoint(self, *_: int) -> None:
-        await self.world.call(lambda: None)
 
     async def checkpoint(self, epoch: int, **_: object) -> CheckpointPosition:
         await self.world.call(lambda: self.world.checkpoints.append(self._require_lease(epoch).epoch))

@@ -40,7 +40,7 @@ from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 from quiesce_node.levels import LEVEL
 from tests.support.cluster import InProcessCluster
 
-POLICY = JobTimeouts(lease_ms=3_000, drain_ms=2_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500)
+POLICY = JobTimeouts(lease_ms=3_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500)
 
 
 NOTHING = compute_table_content_id(PageTable([], [], []))
@@ -110,7 +110,7 @@ def make_pruner(
     async def ask_nodes() -> int:
         return cluster_clock()
 
-    return Pruner(make_context(cluster, AnyRepositories(repository), clock), ask_nodes, DAY_MS)
+    return Pruner(make_context(cluster, AnyRepositories(repository), clock), ask_nodes, DAY_MS, lambda: None)
 
 
 def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], int]) -> SnapshotsService:
@@ -134,6 +134,7 @@ class LeadingJobs:
         timeouts: JobTimeouts = POLICY,
         ttl_ms: int = 1_000,
         repository: str = "",
+        repositories: Repositories | None = None,
         other_handlers: Sequence[JobHandler] = (),
     ) -> None:
         self.leadership = Leadership(
@@ -143,7 +144,7 @@ class LeadingJobs:
             clock_ms=lambda: time.monotonic_ns() // 1_000_000,
             ttl_ms=ttl_ms,
         )
-        self.snapshots = AnyRepositories(repository)
+        self.snapshots = repositories or AnyRepositories(repository)
         client = cluster.async_client
         self.backups = BackupHandler(
             client, JobStore(client, JOB_KIND_BACKUP), self.snapshots, make_lineage_checker(cluster), timeouts

@@ -5,6 +5,7 @@ from unittest import mock
 
 from quiesce_node.state.working import WriteSet
 from quiesce_node.store.checkpoint_reader import SnapshotReader
+from quiesce_node.store.table_reader import TableReader
 from quiesce_node.worker.reuse import BaseSnapshot
 
 
@@ -40,3 +41,4 @@ def leave_out_page() -> None:
         return iter(()) if page == 1 else read(reader, database_id, cluster, page)
 
     mock.patch.object(SnapshotReader, "iter_page_segments", read_other_pages).start()
+    mock.patch.object(TableReader, "read_page", return_value=None).start()

@@ -170,7 +170,7 @@ async def test_work_that_an_outage_of_the_cluster_postpones_has_not_failed() -> 
     cluster = InProcessCluster()
     item = WorkItem(KEY, fail_while_postponing, retry=RunRetry(max_ms=60_000))
     async with leading([item], cluster) as queue:
-        with patch.object(cluster.async_client.admin, "get_replication", side_effect=NoLeader):
+        with patch.object(cluster.async_client.system, "read_state", side_effect=NoLeader):
             await asyncio.sleep(2 * MAX_POSTPONED_MS / 1000)
         await asyncio.sleep(30)
         assert await read_result(queue) == WorkResult()

@@ -7,22 +7,6 @@ import {
   getServerTime, usePolling,
 } from "./common.js";
 
-// The steps of `BackupReport` in backup_job.proto. Unknown steps from a newer coordinator are shown by name only.
-const STEP_TEXTS = {
-  check: "checking the repository",
-  choose: "choosing a replica",
-  leadership: "transferring leadership to another node",
-  acquire: "acquiring the lease on the replica",
-  drain: "draining the replica",
-  propose: "determining the snapshot's log position",
-  checkpoint: "waiting for the replica's checkpoint",
-  snapshot: "uploading pages and verifying the replicas",
-  fence: "renewing the lease",
-  publish: "writing the manifest",
-  settle: "checking whether the manifest was written",
-  release: "releasing the lease",
-  return: "returning the replica to service",
-};
 // The number of node colours that the style sheet defines.
 const NODE_COLOURS = 5;
 // Nodes often have the same rate, and one solid line would hide the others.
@@ -93,7 +77,7 @@ function RunningBackup({ jobId, jobs }) {
     <header><h2>${job.policy ? `Backup of policy ${job.policy}` : "Manual backup"}<small>${job.id}</small></h2>
       ${jobs.data.may_cancel && html`<button type="button" disabled=${isCancelling || job.ended_ms > 0}
         onClick=${cancel.run}>${isCancelling ? "Cancelling …" : "Cancel"}</button>`}</header>
-    <p class="step">Step <strong>${job.step}</strong>${STEP_TEXTS[job.step] && `: ${STEP_TEXTS[job.step]}`}</p>
+    <p class="step">Step <strong>${job.step}</strong>${job.backup.step_description && `: ${job.backup.step_description}`}</p>
     ${error
       ? html`<p role="alert">Last updated <${Time} unixMs=${fetchedMs} withSeconds />.
         ${" "}<${Message} text=${error.message} /></p>`

@@ -4,8 +4,8 @@ import { html } from "./vendor/preact.js";
 import { TimeChart } from "./chart.js";
 import { Headline, JobState, Message, TableHead, Time, formatDuration, formatNumber, usePolling } from "./common.js";
 
-// The steps in which a replica is out of service. The others take milliseconds.
-const DRAINED_STEPS = new Set(["drain", "propose", "checkpoint", "snapshot"]);
+// The step in which a replica is out of service. The others take milliseconds.
+const DRAINED_STEP = "snapshot";
 
 /** Return the steps of a job with their start and end times. The last event of a step marks its end. */
 function buildSteps(job) {
@@ -21,7 +21,7 @@ function buildSteps(job) {
 function StepTimeline({ steps, startMs, endMs }) {
   const toPercent = (ms) => `${(100 * ms) / Math.max(endMs - startMs, 1)}%`;
   return html`<ol class="steps" aria-label="Steps over time">${steps.map(({ step, start, end }) => html`
-    <li class=${DRAINED_STEPS.has(step) ? "drained" : ""} title=${`${step}: ${formatDuration(end - start)}`}
+    <li class=${step === DRAINED_STEP ? "drained" : ""} title=${`${step}: ${formatDuration(end - start)}`}
       style=${{ left: toPercent(start - startMs), width: toPercent(end - start) }}><span>${step}</span></li>`)}</ol>`;
 }
 

@@ -120,45 +120,75 @@ class GetChangeLogResponse(_message.Message):
 Global___GetChangeLogResponse: _TypeAlias = GetChangeLogResponse  # noqa: Y015
 
 @_typing.final
-class GetDocumentsDigestRequest(_message.Message):
+class GetSystemStateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    CLASS_NAME_FIELD_NUMBER: _builtins.int
-    class_name: _builtins.str
+    CLASS_NAMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def class_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Classes in the `system` database."""
+
     def __init__(
         self,
         *,
-        class_name: _builtins.str = ...,
+        class_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_names", b"class_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetDocumentsDigestRequest: _TypeAlias = GetDocumentsDigestRequest  # noqa: Y015
+Global___GetSystemStateRequest: _TypeAlias = GetSystemStateRequest  # noqa: Y015
 
 @_typing.final
-class GetDocumentsDigestResponse(_message.Message):
+class SystemState(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    DIGEST_FIELD_NUMBER: _builtins.int
-    digest: _builtins.bytes
-    """The hash of the record bodies in id order, computed as in ConfirmChangesRequest. A missing class is treated as
-    empty.
-    """
+    @_typing.final
+    class ChecksumsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CHECKSUMS_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    role: _changes_pb2.ClusterRole.ValueType
+    applied_index: _builtins.int
+    """The index of the last log entry that the replica has applied."""
+    @_builtins.property
+    def checksums(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """The sum of the rolling checksums of each requested class's record clusters. A missing class is treated as empty."""
+
     def __init__(
         self,
         *,
-        digest: _builtins.bytes = ...,
+        checksums: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        role: _changes_pb2.ClusterRole.ValueType = ...,
+        applied_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "checksums", b"checksums", "role", b"role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetDocumentsDigestResponse: _TypeAlias = GetDocumentsDigestResponse  # noqa: Y015
+Global___SystemState: _TypeAlias = SystemState  # noqa: Y015
 
 @_typing.final
 class SetChangeLogRequest(_message.Message):

@@ -52,10 +52,10 @@ class ChangeLogStub(object):
                 request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetChangeLogRequest.SerializeToString,
                 response_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetChangeLogResponse.FromString,
                 _registered_method=True)
-        self.GetDocumentsDigest = channel.unary_unary(
-                '/quiesce.internal.v1.ChangeLog/GetDocumentsDigest',
-                request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetDocumentsDigestRequest.SerializeToString,
-                response_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetDocumentsDigestResponse.FromString,
+        self.GetSystemState = channel.unary_unary(
+                '/quiesce.internal.v1.ChangeLog/GetSystemState',
+                request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetSystemStateRequest.SerializeToString,
+                response_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.SystemState.FromString,
                 _registered_method=True)
         self.SetChangeLog = channel.unary_unary(
                 '/quiesce.internal.v1.ChangeLog/SetChangeLog',
@@ -99,7 +99,7 @@ class ChangeLogServicer(object):
 
     def ConfirmChanges(self, request, context):
         """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
-        Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+        Coordinators compare replicas with this method, GetChangeLog and GetSystemState, so drained and diverged
         nodes also serve these three methods.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -113,8 +113,8 @@ class ChangeLogServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetDocumentsDigest(self, request, context):
-        """Returns a digest of the documents of one class in the `system` database. The read is linearizable.
+    def GetSystemState(self, request, context):
+        """Returns what a coordinator needs to validate the documents that it has cached. The read is linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -175,10 +175,10 @@ def add_ChangeLogServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetChangeLogRequest.FromString,
                     response_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetChangeLogResponse.SerializeToString,
             ),
-            'GetDocumentsDigest': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetDocumentsDigest,
-                    request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetDocumentsDigestRequest.FromString,
-                    response_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetDocumentsDigestResponse.SerializeToString,
+            'GetSystemState': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSystemState,
+                    request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetSystemStateRequest.FromString,
+                    response_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.SystemState.SerializeToString,
             ),
             'SetChangeLog': grpc.unary_unary_rpc_method_handler(
                     servicer.SetChangeLog,
@@ -300,7 +300,7 @@ class ChangeLog(object):
             _registered_method=True)
 
     @staticmethod
-    def GetDocumentsDigest(request,
+    def GetSystemState(request,
             target,
             options=(),
             channel_credentials=None,
@@ -313,9 +313,9 @@ class ChangeLog(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quiesce.internal.v1.ChangeLog/GetDocumentsDigest',
-            quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetDocumentsDigestRequest.SerializeToString,
-            quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetDocumentsDigestResponse.FromString,
+            '/quiesce.internal.v1.ChangeLog/GetSystemState',
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.GetSystemStateRequest.SerializeToString,
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.SystemState.FromString,
             options,
             channel_credentials,
             insecure,

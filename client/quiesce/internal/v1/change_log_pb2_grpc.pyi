@@ -42,13 +42,13 @@ class ChangeLogStub:
     """
     ConfirmChanges: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]
     """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
-    Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+    Coordinators compare replicas with this method, GetChangeLog and GetSystemState, so drained and diverged
     nodes also serve these three methods.
     """
     GetChangeLog: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetChangeLogRequest, _change_log_pb2.GetChangeLogResponse]
     """Returns the state of this replica's change log. The read is linearizable."""
-    GetDocumentsDigest: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetDocumentsDigestRequest, _change_log_pb2.GetDocumentsDigestResponse]
-    """Returns a digest of the documents of one class in the `system` database. The read is linearizable."""
+    GetSystemState: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.GetSystemStateRequest, _change_log_pb2.SystemState]
+    """Returns what a coordinator needs to validate the documents that it has cached. The read is linearizable."""
     SetChangeLog: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.SetChangeLogRequest, _changes_pb2.ChangeLogStatus]
     """Leader only. Enables or disables the change log. Disabling it deletes its contents. The call is idempotent."""
     ReportArchived: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ReportArchivedRequest, _changes_pb2.ChangeLogStatus]
@@ -77,13 +77,13 @@ class ChangeLogAsyncStub(ChangeLogStub):
     """
     ConfirmChanges: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]  # type: ignore[assignment]
     """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
-    Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+    Coordinators compare replicas with this method, GetChangeLog and GetSystemState, so drained and diverged
     nodes also serve these three methods.
     """
     GetChangeLog: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetChangeLogRequest, _change_log_pb2.GetChangeLogResponse]  # type: ignore[assignment]
     """Returns the state of this replica's change log. The read is linearizable."""
-    GetDocumentsDigest: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetDocumentsDigestRequest, _change_log_pb2.GetDocumentsDigestResponse]  # type: ignore[assignment]
-    """Returns a digest of the documents of one class in the `system` database. The read is linearizable."""
+    GetSystemState: _aio.UnaryUnaryMultiCallable[_change_log_pb2.GetSystemStateRequest, _change_log_pb2.SystemState]  # type: ignore[assignment]
+    """Returns what a coordinator needs to validate the documents that it has cached. The read is linearizable."""
     SetChangeLog: _aio.UnaryUnaryMultiCallable[_change_log_pb2.SetChangeLogRequest, _changes_pb2.ChangeLogStatus]  # type: ignore[assignment]
     """Leader only. Enables or disables the change log. Disabling it deletes its contents. The call is idempotent."""
     ReportArchived: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ReportArchivedRequest, _changes_pb2.ChangeLogStatus]  # type: ignore[assignment]
@@ -121,7 +121,7 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_change_log_pb2.ConfirmChangesResponse, _abc.Awaitable[_change_log_pb2.ConfirmChangesResponse]]:
         """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
-        Coordinators compare replicas with this method, GetChangeLog and GetDocumentsDigest, so drained and diverged
+        Coordinators compare replicas with this method, GetChangeLog and GetSystemState, so drained and diverged
         nodes also serve these three methods.
         """
 
@@ -134,12 +134,12 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         """Returns the state of this replica's change log. The read is linearizable."""
 
     @_abc_1.abstractmethod
-    def GetDocumentsDigest(
+    def GetSystemState(
         self,
-        request: _change_log_pb2.GetDocumentsDigestRequest,
+        request: _change_log_pb2.GetSystemStateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_change_log_pb2.GetDocumentsDigestResponse, _abc.Awaitable[_change_log_pb2.GetDocumentsDigestResponse]]:
-        """Returns a digest of the documents of one class in the `system` database. The read is linearizable."""
+    ) -> _typing.Union[_change_log_pb2.SystemState, _abc.Awaitable[_change_log_pb2.SystemState]]:
+        """Returns what a coordinator needs to validate the documents that it has cached. The read is linearizable."""
 
     @_abc_1.abstractmethod
     def SetChangeLog(

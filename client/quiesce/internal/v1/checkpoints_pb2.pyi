@@ -98,6 +98,7 @@ class TakeSnapshotRequest(_message.Message):
     FULL_FIELD_NUMBER: _builtins.int
     WRITER_ID_FIELD_NUMBER: _builtins.int
     STALL_MS_FIELD_NUMBER: _builtins.int
+    LOG_INDEX_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     snapshot_id: _builtins.str
     repository: _builtins.str
@@ -111,6 +112,8 @@ class TakeSnapshotRequest(_message.Message):
     """Identifies the job in its repository markers. Packs written since its first marker come from earlier attempts."""
     stall_ms: _builtins.int
     """How long a request to a directory repository may take before it is considered overdue. Defaults to ten minutes."""
+    log_index: _builtins.int
+    """The index of the checkpoint command. The node waits until it has applied this entry."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The databases to back up. If empty, all databases."""
@@ -132,10 +135,11 @@ class TakeSnapshotRequest(_message.Message):
         full: _builtins.bool = ...,
         writer_id: _builtins.str = ...,
         stall_ms: _builtins.int = ...,
+        log_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id", "stall_ms", b"stall_ms", "writer_id", b"writer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "full", b"full", "log_index", b"log_index", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id", "stall_ms", b"stall_ms", "writer_id", b"writer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -175,6 +179,7 @@ class SnapshotProgress(_message.Message):
     REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
     PACKS_TOTAL_FIELD_NUMBER: _builtins.int
     PACKS_DONE_FIELD_NUMBER: _builtins.int
+    ENTRIES_BEHIND_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -194,6 +199,8 @@ class SnapshotProgress(_message.Message):
     the progress of that step.
     """
     packs_done: _builtins.int
+    entries_behind: _builtins.int
+    """While the node lags behind the checkpoint command: the number of log entries that it still has to apply."""
     @_builtins.property
     def repository_wait(self) -> _node_pb2.RepositoryWait:
         """Reported twice a second while a repository request is pending."""
@@ -214,10 +221,11 @@ class SnapshotProgress(_message.Message):
         repository_wait: _node_pb2.RepositoryWait | None = ...,
         packs_total: _builtins.int = ...,
         packs_done: _builtins.int = ...,
+        entries_behind: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "entries_behind", b"entries_behind", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -358,40 +366,6 @@ class RecordVerificationResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecordVerificationResponse: _TypeAlias = RecordVerificationResponse  # noqa: Y015
-
-@_typing.final
-class DeleteCheckpointRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    EPOCH_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    def __init__(
-        self,
-        *,
-        epoch: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DeleteCheckpointRequest: _TypeAlias = DeleteCheckpointRequest  # noqa: Y015
-
-@_typing.final
-class DeleteCheckpointResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DeleteCheckpointResponse: _TypeAlias = DeleteCheckpointResponse  # noqa: Y015
 
 @_typing.final
 class GetClientLatencyRequest(_message.Message):

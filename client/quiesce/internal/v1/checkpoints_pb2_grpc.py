@@ -62,11 +62,6 @@ class CheckpointsStub(object):
                 request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationRequest.SerializeToString,
                 response_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationResponse.FromString,
                 _registered_method=True)
-        self.DeleteCheckpoint = channel.unary_unary(
-                '/quiesce.internal.v1.Checkpoints/DeleteCheckpoint',
-                request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.DeleteCheckpointRequest.SerializeToString,
-                response_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.DeleteCheckpointResponse.FromString,
-                _registered_method=True)
         self.GetClientLatency = channel.unary_unary(
                 '/quiesce.internal.v1.Checkpoints/GetClientLatency',
                 request_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.GetClientLatencyRequest.SerializeToString,
@@ -119,13 +114,6 @@ class CheckpointsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DeleteCheckpoint(self, request, context):
-        """Leased node only. Deletes the checkpoint for a lease epoch.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def GetClientLatency(self, request, context):
         """Returns the latencies of client calls on this node over the last few seconds.
         """
@@ -160,11 +148,6 @@ def add_CheckpointsServicer_to_server(servicer, server):
                     servicer.RecordVerification,
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationRequest.FromString,
                     response_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationResponse.SerializeToString,
-            ),
-            'DeleteCheckpoint': grpc.unary_unary_rpc_method_handler(
-                    servicer.DeleteCheckpoint,
-                    request_deserializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.DeleteCheckpointRequest.FromString,
-                    response_serializer=quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.DeleteCheckpointResponse.SerializeToString,
             ),
             'GetClientLatency': grpc.unary_unary_rpc_method_handler(
                     servicer.GetClientLatency,
@@ -309,33 +292,6 @@ class Checkpoints(object):
             '/quiesce.internal.v1.Checkpoints/RecordVerification',
             quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationRequest.SerializeToString,
             quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.RecordVerificationResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def DeleteCheckpoint(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.internal.v1.Checkpoints/DeleteCheckpoint',
-            quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.DeleteCheckpointRequest.SerializeToString,
-            quiesce_dot_internal_dot_v1_dot_checkpoints__pb2.DeleteCheckpointResponse.FromString,
             options,
             channel_credentials,
             insecure,

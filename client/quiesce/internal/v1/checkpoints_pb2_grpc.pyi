@@ -56,8 +56,6 @@ class CheckpointsStub:
     """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
     left to serve reads.
     """
-    DeleteCheckpoint: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.DeleteCheckpointRequest, _checkpoints_pb2.DeleteCheckpointResponse]
-    """Leased node only. Deletes the checkpoint for a lease epoch."""
     GetClientLatency: _grpc.UnaryUnaryMultiCallable[_checkpoints_pb2.GetClientLatencyRequest, _checkpoints_pb2.GetClientLatencyResponse]
     """Returns the latencies of client calls on this node over the last few seconds."""
 
@@ -88,8 +86,6 @@ class CheckpointsAsyncStub(CheckpointsStub):
     """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
     left to serve reads.
     """
-    DeleteCheckpoint: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.DeleteCheckpointRequest, _checkpoints_pb2.DeleteCheckpointResponse]  # type: ignore[assignment]
-    """Leased node only. Deletes the checkpoint for a lease epoch."""
     GetClientLatency: _aio.UnaryUnaryMultiCallable[_checkpoints_pb2.GetClientLatencyRequest, _checkpoints_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
     """Returns the latencies of client calls on this node over the last few seconds."""
 
@@ -147,14 +143,6 @@ class CheckpointsServicer(metaclass=_abc_1.ABCMeta):
         """Leader only. Records which replicas differ from the majority. Rejected with CLUSTER_DEGRADED if no voter would be
         left to serve reads.
         """
-
-    @_abc_1.abstractmethod
-    def DeleteCheckpoint(
-        self,
-        request: _checkpoints_pb2.DeleteCheckpointRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_checkpoints_pb2.DeleteCheckpointResponse, _abc.Awaitable[_checkpoints_pb2.DeleteCheckpointResponse]]:
-        """Leased node only. Deletes the checkpoint for a lease epoch."""
 
     @_abc_1.abstractmethod
     def GetClientLatency(

@@ -3,12 +3,11 @@
 A job makes one or more attempts, and publishes at most one snapshot. Each attempt has its own lease, snapshot id and
 log position. It reuses the packs that earlier attempts uploaded, which `JobWriter` protects from garbage collection.
 
-If **the replica** dies or hangs, the outcome depends on the step (see `BackupStep`):
-* check, choose: the node is not chosen. The cluster then has no replica to spare, so another replica is backed up
-  without draining it. The job fails if the request specifies DRAIN_ALWAYS or the dead node.
-* leadership, acquire: the attempt fails, either there or at the checkpoint step, and the next attempt chooses again.
-* drain, propose, checkpoint, snapshot: the attempt fails, and the next attempt prefers another replica. While the node
-  stays down, the first rule applies.
+If **the replica** dies or hangs, the outcome depends on when that happens:
+* before it is chosen: the cluster has no replica to spare, so another replica is backed up without draining it. The job
+  fails if the request specifies DRAIN_ALWAYS or the dead node.
+* until the end of the upload: the attempt fails, and the next attempt prefers another replica. While the node stays
+  down, the first rule applies.
 * after the upload: the backup is unaffected, because the pages are already in the repository.
 
 If **the repository** is slow or unreachable during check, snapshot, publish or settle, the step waits, because each
@@ -30,17 +29,23 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 from quiesce import errors, reasons
-from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error
+from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error, suppress_errors
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import CheckpointPosition
+from quiesce.v1.node_pb2 import CheckpointPosition, NodeStatus
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact
 from quiesce_coordinator.jobs.backup.lease import BackupLease, is_own_lease, release_own_lease
-from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, ReplicaCandidate, ReplicaContentId, choose_replica
+from quiesce_coordinator.jobs.backup.replicas import (
+    ClusterSurvey,
+    ReplicaCandidate,
+    ReplicaContentId,
+    ReplicaCriteria,
+    choose_replica,
+)
 from quiesce_coordinator.jobs.backup.timeouts import BackupStep, JobTimeouts
 from quiesce_coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
 from quiesce_coordinator.jobs.backup.writer import JobWriter
@@ -50,15 +55,16 @@ from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, SnapshotOrigin
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.server.daemon_client import DaemonAdmin
+from quiesce_core.server.system_cache import share_validation
 
 Result = TypeVar("Result")
 
 # Errors caused by an election or the loss of any node. In `_CLUSTER_STEPS`, they are retried and no replica is blamed.
 _CLUSTER_ERRORS = (errors.NoLeader, errors.NotLeader, errors.Unavailable, errors.OutcomeUnknown, DeadlineExceeded)
-_CLUSTER_STEPS = (BackupStep.CHECK, BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.PROPOSE, BackupStep.FENCE)
+_CLUSTER_STEPS = (BackupStep.CHECK, BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.CHECKPOINT, BackupStep.FENCE)
 # Errors that a node restart can cause.
 _RESTART_ERRORS = (errors.Unavailable, reasons.no_checkpoint)
-# Errors that are blamed on the chosen replica if they occur in `_REPLICA_STEPS`.
+# Errors that are blamed on the chosen replica if they occur in the snapshot step.
 _REPLICA_ERRORS = (
     *_RESTART_ERRORS,
     DeadlineExceeded,
@@ -69,7 +75,6 @@ _REPLICA_ERRORS = (
     reasons.replica_diverged,
     reasons.checksum_mismatch,
 )
-_REPLICA_STEPS = (BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT)
 # Errors that can result from a suspended coordinator alone, because its calls time out and its lease expires.
 _SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
 # After these errors the manifest was certainly not written. After any other error it may have been.
@@ -80,6 +85,11 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_changed,
     reasons.repository_not_encrypted,
 )
+# A step may use what the previous step has read from the cluster, if that was at most this long ago.
+_RECENT_S = 1.0
+# After the upload, the replicas usually confirm within this time. The fence's renewal then also ends the drain.
+_CONFIRMATION_S = 0.1
+_REPLICA_STATUS_TIMEOUT_S = 5.0
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository is not responding. "
     "Run `quiesce snapshots` later to find out"
@@ -189,8 +199,8 @@ def is_replica_fault(step: BackupStep, error: QuiesceError) -> bool:
     """Return whether an error in a step was caused by the replica, rather than by the repository or the request."""
     if is_error(error, reasons.unknown_node):
         # Once the replica is chosen, this error means that an operator removed it from the cluster.
-        return step in (BackupStep.LEADERSHIP, BackupStep.ACQUIRE, *_REPLICA_STEPS)
-    return step in _REPLICA_STEPS and is_error(error, *_REPLICA_ERRORS)
+        return step in (BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.SNAPSHOT)
+    return step is BackupStep.SNAPSHOT and is_error(error, *_REPLICA_ERRORS)
 
 
 @dataclass(eq=False)
@@ -229,6 +239,10 @@ class BackupAttempt:
         self._lease = BackupLease(context.nodes, runner)
         # The voters that were healthy when the replica was chosen. The job does not wait for the other voters.
         self._voters: list[int] = []
+        # The check step's survey, and the loop time until which the next step may use it.
+        self._recent_survey: tuple[ClusterSurvey, float] | None = None
+        # The replica's status after the end of its drain. It is empty until then, or if the replica is unreachable.
+        self._replica_status = NodeStatus()
         # A more specific error to report instead of DeadlineExceeded if the current step times out.
         self._timeout_error: QuiesceError | None = None
 
@@ -244,37 +258,35 @@ class BackupAttempt:
         timeouts = self._timeouts
         backup = self._backup
 
-        await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
-        # A retry waits longer for a replica, to give a failed node time to restart.
-        choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
-        choice = self._wait_for_replica(backup.request.node_id, choose_ms)
-        replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
+        # The job manager has just validated the cache, and the fence will do so again.
+        with share_validation(max_age_s=_RECENT_S):
+            await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
+            # A retry waits longer for a replica, to give a failed node time to restart.
+            choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
+            choice = self._wait_for_replica(backup.request.node_id, choose_ms)
+            replica = await self._run_step(BackupStep.CHOOSE, choice, choose_ms)
         if replica.is_leader and replica.drain:
             await self._run_step(BackupStep.LEADERSHIP, self._transfer_leadership(), timeouts.leadership_ms)
 
         async with self._hold_lease() as tracker:
-            if backup.drained:
-                await self._run_step(BackupStep.DRAIN, self._await_drained(), timeouts.drain_ms)
-            position = await self._run_step(BackupStep.PROPOSE, self._propose_checkpoint(), timeouts.propose_ms)
-            await self._run_step(BackupStep.CHECKPOINT, self._await_checkpoint(position), timeouts.stall_ms)
-
+            position = await self._run_step(BackupStep.CHECKPOINT, self._propose_checkpoint(), timeouts.checkpoint_ms)
             upload = self._upload_and_confirm(position, tracker)
             draft = await self._run_step(BackupStep.SNAPSHOT, upload, timeouts.stall_ms)
 
-            origin = await self._run_step(
-                BackupStep.FENCE, self._prepare_publication(position), 2 * backup.request.lease_ms
-            )
-            try:
-                # From here on, only the manifest write decides the outcome, even if the job is cancelled or the lease
-                # expires.
-                publication = self._record_intent_and_publish(draft, origin)
-                await self._run_step(BackupStep.PUBLISH, publication, timeouts.stall_ms, interruptible=False)
-            except StepFailed:
-                # The manifest may have been written despite the error. The publish step already waited out any outage.
-                await self._settle_publication(may_wait=False)
-                # Fail only if it was certainly not written. The caller handles a publication that is still in doubt.
-                if backup.publication == PUBLICATION_UNSPECIFIED:
-                    raise
+            with share_validation():
+                fence = self._prepare_publication(position)
+                origin = await self._run_step(BackupStep.FENCE, fence, 2 * backup.request.lease_ms)
+                try:
+                    # From here on, only the manifest write decides the outcome, even if the job is cancelled or the
+                    # lease expires.
+                    publication = self._record_intent_and_publish(draft, origin)
+                    await self._run_step(BackupStep.PUBLISH, publication, timeouts.stall_ms, interruptible=False)
+                except StepFailed:
+                    # The manifest may have been written despite the error. The step already waited out any outage.
+                    await self._settle_publication(may_wait=False)
+                    # Fail only if it was certainly not written. The caller handles a publication that is in doubt.
+                    if backup.publication == PUBLICATION_UNSPECIFIED:
+                        raise
 
     async def clean_up_after_takeover(self) -> None:
         """Fence the previous coordinator's attempt, because that process may be merely suspended and could resume."""
@@ -317,6 +329,7 @@ class BackupAttempt:
                 # An earlier attempt passed the full check, but it may have failed later because the repository hangs.
                 self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
                 await repository.check_writable(create=False)
+                await self._check_node_access(is_new_repository=False)
             else:
                 detail = f"it did not answer within {format_duration(seconds)}"
                 self._timeout_error = errors.RepositoryUnusable(repository=repository.location, detail=detail)
@@ -351,21 +364,42 @@ class BackupAttempt:
         repository = self._repository
         backup = self._backup
 
-        async def survey_access() -> cluster.RepositoryAccess:
+        async def survey_access(node_ids: list[int]) -> cluster.RepositoryAccess:
             protection = repository.expected_protection.to_message()
             address = repository.address_with_profile
-            access = await cluster.survey_repository_access(self._nodes, address, protection, backup.request.node_id)
+            access = await cluster.survey_repository_access(self._nodes, address, protection, node_ids)
             self._runner.report_progress()
             return access
 
-        access = await survey_access()
+        try:
+            survey = await cluster.survey_cluster(self._nodes)
+        except (errors.NoLeader, errors.Unavailable):
+            # The next step waits for the cluster.
+            return
+        self._recent_survey = survey, asyncio.get_running_loop().time() + _RECENT_S
+        criteria = await self._build_criteria(backup.request.node_id)
+        if not is_new_repository and not criteria.failed:
+            # Spare the nodes that keep serving, unless the replica that will be chosen has a problem.
+            with contextlib.suppress(ClusterDegraded, errors.LeaseInUse), suppress_errors(reasons.unknown_node):
+                access = await survey_access([choose_replica(survey, criteria).node_id])
+                if not access.refused and not access.unreachable:
+                    return
+
+        healthy = [replica for replica in survey.replicas if replica.healthy]
+        if criteria.node_id:
+            candidates = [replica.node_id for replica in healthy if replica.node_id == criteria.node_id]
+        else:
+            candidates = [replica.node_id for replica in healthy if not replica.nobackup]
+        access = await survey_access(candidates)
         if is_new_repository and access.find_total_outage():
             # Either an outage has just begun, or the address works only on the coordinator (`localhost`, for example).
             # If the coordinator gets through again and the nodes still do not, the address is the problem.
             await repository.check_writable(create=False)
-            access = await survey_access()
+            access = await survey_access(candidates)
             if error := access.find_total_outage():
                 raise error
+        if access.refused and len(access.refused) == len(candidates):
+            raise next(iter(access.refused.values()))
 
         self._unreachable_nodes.update(access.unreachable)
         backup.failed_nodes[:] = sorted({*backup.failed_nodes, *access.refused})
@@ -384,15 +418,14 @@ class BackupAttempt:
         It is best to drain the replica (take it out of service), but a degraded cluster cannot spare one. If it may
         recover, wait up to half of the timeout for a spare replica before considering one that keeps serving.
         """
-        backup = self._backup
         is_retry = self._job.attempts > 1
         timeout_s = timeout_ms / 1000
         spare_wait_s = timeout_s / 2
         while True:
             may_recover = is_retry
             try:
-                jobs = [entry.value for entry in await self._context.store.list_newest_first()]
-                survey = await cluster.survey_cluster(self._nodes)
+                criteria = await self._build_criteria(node_id)
+                survey = await self._survey_cluster()
                 if survey.lease is not None and is_own_lease(survey.lease, self._job):
                     # An earlier attempt failed to release its lease, or its lease was granted late.
                     await self._nodes.release_lease(survey.lease.epoch)
@@ -400,14 +433,8 @@ class BackupAttempt:
 
                 # `transient` means that the cluster's current problem is likely to clear up by itself.
                 may_recover |= survey.transient
-                criteria = replace(
-                    build_criteria(backup.request, jobs, clock_ms()),
-                    node_id=node_id,
-                    tried=frozenset(backup.failed_nodes) - {node_id},
-                    unreachable=self._unreachable_nodes,
-                    wait_for_spare=may_recover and self._runner.idle_s < spare_wait_s,
-                )
-                replica = choose_replica(survey, criteria)
+                wait_for_spare = may_recover and self._runner.idle_s < spare_wait_s
+                replica = choose_replica(survey, replace(criteria, wait_for_spare=wait_for_spare))
                 break
             except (ClusterDegraded, errors.LeaseInUse, *_CLUSTER_ERRORS) as error:
                 if not (may_recover or isinstance(error, _CLUSTER_ERRORS)):
@@ -418,6 +445,24 @@ class BackupAttempt:
 
         self._record_choice(replica, survey)
         return replica
+
+    async def _build_criteria(self, node_id: int) -> ReplicaCriteria:
+        jobs = [entry.value for entry in await self._context.store.list_newest_first()]
+        return replace(
+            build_criteria(self._backup.request, jobs, clock_ms()),
+            node_id=node_id,
+            tried=frozenset(self._backup.failed_nodes) - {node_id},
+            unreachable=self._unreachable_nodes,
+        )
+
+    async def _survey_cluster(self) -> ClusterSurvey:
+        """Ask the nodes for their status, unless the check step has just done so."""
+        if self._recent_survey is not None:
+            survey, expires_s = self._recent_survey
+            self._recent_survey = None
+            if asyncio.get_running_loop().time() < expires_s:
+                return survey
+        return await cluster.survey_cluster(self._nodes)
 
     def _record_choice(self, replica: ReplicaCandidate, survey: ClusterSurvey) -> None:
         backup = self._backup
@@ -499,25 +544,11 @@ class BackupAttempt:
         self._runner.add_event(f"node {backup.node_id} {state}, epoch {backup.epoch}")
         return tracker
 
-    async def _await_drained(self) -> None:
-        """Wait until the replica is drained. If that takes a full lease TTL, continue without a drain."""
-        await cluster.await_drained(
-            self._nodes, self._backup.node_id, self._lease.epoch, lambda: self._lease.keeps_serving
-        )
-        if not self._lease.keeps_serving:
-            self._runner.add_event(f"node {self._backup.node_id} no longer receives client requests")
-
     async def _propose_checkpoint(self) -> CheckpointPosition:
         """Append the checkpoint command to the Raft log. Its position becomes the snapshot's log position."""
         position = await self._nodes.checkpoint(self._lease.epoch, verify=True)
         self._runner.add_event(f"the log position is term {position.term}, index {position.index}")
         return position
-
-    async def _await_checkpoint(self, position: CheckpointPosition) -> None:
-        await cluster.await_checkpoint(
-            self._nodes, self._backup.node_id, self._lease.epoch, position.index, self._runner.report_progress
-        )
-        self._runner.add_event("checkpoint created")
 
     async def _upload_and_confirm(self, position: CheckpointPosition, tracker: ImpactTracker) -> _VerifiedDraft:
         """Have the replica upload its checkpoint, return it to service, and compare the result with the other replicas.
@@ -537,7 +568,7 @@ class BackupAttempt:
         async with tracker.measure(self._backup.clients.CopyFrom):
             try:
                 draft, snapshot_digests = await upload_pages(
-                    runner, self._nodes, self._repository, self._writer.id, stall_s
+                    runner, self._nodes, self._repository, self._writer.id, position.index, stall_s
                 )
             except QuiesceError as error:
                 if not is_error(error, reasons.checksum_mismatch):
@@ -548,7 +579,7 @@ class BackupAttempt:
                 draft = b""
                 snapshot_digests = ReplicaContentId(self._backup.node_id, mismatched=True)
             runner.report_progress()
-            self._lease.return_replica_to_service("its checkpoint has been read")
+            self._lease.return_replica_to_service("its checkpoint has been read", _CONFIRMATION_S)
 
             divergence_error, content_ids = await confirm_with_replicas(
                 runner,
@@ -568,7 +599,11 @@ class BackupAttempt:
         return _VerifiedDraft(draft, content_ids)
 
     async def _prepare_publication(self, position: CheckpointPosition) -> SnapshotOrigin:
-        """Read the lineage for the manifest, and renew the lease, because a job may publish only while it holds it."""
+        """Confirm the repository's protection and the lineage with a majority, and renew the lease.
+
+        A job may publish only while it holds the lease. Return the fields for the manifest.
+        """
+        await self._context.repositories.known.load()
         lineage_fields = await self._context.lineage_checker.build_manifest_fields()
         await self._lease.renew()
         self._runner.add_event(f"the lease of epoch {self._lease.epoch} is still valid")
@@ -582,7 +617,9 @@ class BackupAttempt:
         """
         job = self._job
         backup = self._backup
-        impact = await build_manifest_impact(self._nodes, job)
+        with contextlib.suppress(QuiesceError):
+            self._replica_status = (await self._nodes.status(backup.node_id, timeout=_REPLICA_STATUS_TIMEOUT_S)).proto
+        impact = build_manifest_impact(job, self._replica_status)
 
         # If a takeover happens after this commit, the new leader sees that it must check for the manifest. If one has
         # already happened, the commit never returns, so the manifest is not written.
@@ -657,7 +694,12 @@ class BackupAttempt:
             await self._run_step(BackupStep.RELEASE, release, timeouts.release_ms, interruptible=False)
             if backup.epoch and backup.node_id not in backup.diverged_nodes:
                 self._runner.add_event("lease released")
-                serving = cluster.await_serving(self._nodes, backup.node_id)
+                serving = self._await_serving()
                 status = await self._run_step(BackupStep.RETURN, serving, timeouts.return_ms, interruptible=False)
                 outcome = "is no longer drained, but its disk is slow" if status.disk_latency.slow else "serves again"
                 self._runner.add_event(f"node {backup.node_id} {outcome}")
+
+    async def _await_serving(self) -> NodeStatus:
+        if cluster.has_returned(self._replica_status):
+            return self._replica_status
+        return await cluster.await_serving(self._nodes, self._backup.node_id)

@@ -86,9 +86,8 @@ class BackupHandler(JobHandler):
         if request.drain not in Drain.values():
             raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {request.drain}")
         # Only a primary takes backups. Otherwise a restore could not determine which cluster has the newest state.
-        replication = await self._client.admin.get_replication()
-        if replication.role != CLUSTER_ROLE_PRIMARY:
-            raise build_read_only_error(replication)
+        if (await self._client.system.read_state()).role != CLUSTER_ROLE_PRIMARY:
+            raise build_read_only_error(await self._client.admin.get_replication())
         for name in request.databases:
             # Raises UnknownDatabase, before a replica is drained needlessly.
             await self._client.raw.get_definition(name)

@@ -24,14 +24,12 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryUnreachable,
     Scope,
-    Unavailable,
     is_error,
 )
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
-    SERVING_STATE_DRAINED,
     SERVING_STATE_SERVING,
     Member,
     NodeStatus,
@@ -98,15 +96,13 @@ class RepositoryAccess:
 
 
 async def survey_repository_access(
-    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_id: int
+    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_ids: Sequence[int]
 ) -> RepositoryAccess:
     """Ask the nodes whether they can write to a repository.
 
-    Only `node_id` is asked, or, if it is 0, every healthy voter that is not excluded from backups. Failures unrelated
-    to the repository, such as a missing leader, are left for the later steps of the backup to handle.
+    Failures unrelated to the repository, such as a dead node, are left for the later steps of the backup to handle.
 
     Raises:
-        NodeCannotWrite: none of the nodes can write to the repository.
         NodeRefusesRepository: a node found the repository unprotected. The backup must not fall back to another node.
     """
 
@@ -116,15 +112,6 @@ async def survey_repository_access(
         except QuiesceError as error:
             return error
         return None
-
-    try:
-        replicas = (await survey_cluster(nodes)).replicas
-    except (NoLeader, Unavailable):
-        return RepositoryAccess()
-    if node_id:
-        node_ids = [replica.node_id for replica in replicas if replica.healthy and replica.node_id == node_id]
-    else:
-        node_ids = [replica.node_id for replica in replicas if replica.healthy and not replica.nobackup]
 
     access = RepositoryAccess(asked_count=len(node_ids))
     errors = await asyncio.gather(*map(check_node_access, node_ids))
@@ -139,9 +126,6 @@ async def survey_repository_access(
             access.unreachable[node] = error
         else:
             log.info("could not check whether a node can write to the repository", node=node, error=error.message())
-
-    if access.refused and len(access.refused) == len(node_ids):
-        raise next(iter(access.refused.values()))
     return access
 
 
@@ -235,51 +219,13 @@ async def fetch_active_lease(nodes: DaemonAdmin) -> CurrentLease | None:
     return get_active_lease(find_leader(responses))
 
 
-async def await_drained(nodes: DaemonAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
-    """Wait until a node is drained under the lease with this `epoch`, or until `is_given_up` returns true."""
-
-    def is_drained(status: NodeStatus) -> bool:
-        return is_given_up() or (status.serving == SERVING_STATE_DRAINED and status.lease.epoch == epoch)
-
-    return await _await_status(nodes, node_id, is_drained)
-
-
-async def await_checkpoint(
-    nodes: DaemonAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
-) -> NodeStatus:
-    """Wait until a node has created the checkpoint for the lease `epoch`, which it does on applying log entry `index`.
-
-    `on_progress` is called whenever the node has applied more of the log.
-
-    Raises:
-        NoCheckpoint: the node is past that index without a checkpoint. It was restarted, or a state transfer replaced
-            its store.
-    """
-    applied_index = 0
-
-    def has_checkpoint(status: NodeStatus) -> bool:
-        nonlocal applied_index
-        if epoch in status.checkpoints:
-            return True
-        if status.applied_index >= index:
-            raise reasons.no_checkpoint(node_id=node_id, epoch=epoch)
-        if status.applied_index > applied_index:
-            applied_index = status.applied_index
-            on_progress()
-        return False
-
-    return await _await_status(nodes, node_id, has_checkpoint)
+def has_returned(status: NodeStatus) -> bool:
+    """Return whether a replica is back in service, as far as the backup is concerned."""
+    return status.serving == SERVING_STATE_SERVING or status.disk_latency.slow
 
 
 async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
-    """Wait until a node serves clients again, unless its slow disk keeps it out of service."""
-    return await _await_status(
-        nodes, node_id, lambda status: status.serving == SERVING_STATE_SERVING or status.disk_latency.slow
-    )
-
-
-async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
-    """Poll a node with exponential backoff until its status satisfies `predicate`, and return that status.
+    """Poll a node until it serves clients again, unless its slow disk keeps it out of service. Return its status.
 
     Transient errors are tolerated for `UNREACHABLE_GRACE_S`. There is no other deadline, because the caller cancels
     the wait when the step times out or the lease is lost.
@@ -296,7 +242,7 @@ async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[N
                 raise
         else:
             responded_at = loop.time()
-            if predicate(status):
+            if has_returned(status):
                 return status
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, POLL_S)

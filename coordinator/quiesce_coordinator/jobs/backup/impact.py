@@ -150,12 +150,12 @@ class ImpactTracker:
 
     async def _collect_samples(self, on_impact: Callable[[ClientImpact], None]) -> None:
         while True:
+            await asyncio.sleep(PERIOD_S)
             observed = await self._monitor.poll_latencies()
             if observed.seconds:
                 self._during += observed
                 self._timeline.add_sample(clock_ms(), observed.reads, observed.writes)
                 on_impact(self.impact)
-            await asyncio.sleep(PERIOD_S)
 
 
 def describe_impact(impact: ClientImpact) -> str:
@@ -174,16 +174,12 @@ def _describe_wait(wait: ClientWait) -> str:
     return f"waited {' and '.join(parts)} (p99)" if parts else "made no calls"
 
 
-async def build_manifest_impact(nodes: DaemonAdmin, job: Job) -> dict[str, Any]:
+def build_manifest_impact(job: Job, replica: NodeStatus) -> dict[str, Any]:
     """Return the manifest's `impact` section: client latencies, the replica's serving states, and the job's events.
 
-    The serving states are left empty if the replica is unreachable.
+    `replica` is the status of the job's replica, which is empty if the replica is unreachable.
     """
     backup = job.backup
-    states: list[dict[str, Any]] = []
-    with contextlib.suppress(QuiesceError):
-        status = await nodes.status(backup.node_id, timeout=5.0)
-        states = _list_serving_states(status.proto, job.started_ms)
     return {
         "job_id": job.id,
         "node_id": backup.node_id,
@@ -196,7 +192,7 @@ async def build_manifest_impact(nodes: DaemonAdmin, job: Job) -> dict[str, Any]:
         "confirmed": len(backup.confirmed_nodes),
         "started_ms": job.started_ms,
         "clients": impact_to_json(backup.clients),
-        "states": states,
+        "states": _list_serving_states(replica, job.started_ms),
         "steps": [{"step": event.step, "at_ms": event.at_ms, "text": event.text} for event in job.events],
     }
 

@@ -17,14 +17,12 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.jobs.backup.cluster import fetch_active_lease
 from quiesce_coordinator.jobs.backup.replicas import CurrentLease
 from quiesce_coordinator.jobs.runner import JobRunner
-from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.server.daemon_client import DaemonAdmin
 
 # The delay before retrying a release, which can fail while the cluster is electing a leader.
 _RELEASE_PAUSE_S = 0.2
 # Retry a failed renewal soon even if the lease is long, because a renewal is also how a replica returns to service.
 _MAX_RENEWAL_PAUSE_S = 2.0
-_DELETE_CHECKPOINT_TIMEOUT_S = 2.0
 
 
 def build_lease_owner(job_id: str, attempt: int = 1) -> str:
@@ -38,12 +36,11 @@ def is_own_lease(lease: CurrentLease, job: Job) -> bool:
 
 
 async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> None:
-    """Release the job's drain lease, if it holds one, and delete the checkpoint on its replica.
+    """Release the job's drain lease, if it holds one. The nodes then delete their checkpoints.
 
     `epoch` identifies the lease. Pass 0 if it is unknown, and the lease is looked up first. Transient errors are
     retried forever, so the caller must set a timeout.
     """
-    node_id = job.backup.node_id
     while True:
         try:
             if not epoch:
@@ -51,18 +48,12 @@ async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> Non
                 if lease is None or not is_own_lease(lease, job):
                     return
                 epoch = lease.epoch
-                node_id = lease.node_id
             await nodes.release_lease(epoch)
-            break
+            return
         except QuiesceError as error:
             if not error.retryable:
                 raise
             await asyncio.sleep(_RELEASE_PAUSE_S)
-
-    # The node normally deletes its checkpoint when the lease is released. Ask explicitly in case it missed the release.
-    with warn_on_error("could not delete a checkpoint yet", QuiesceError, TimeoutError):
-        async with asyncio.timeout(_DELETE_CHECKPOINT_TIMEOUT_S):
-            await nodes.delete_checkpoint(node_id, epoch)
 
 
 class BackupLease:
@@ -84,6 +75,7 @@ class BackupLease:
         # the cluster.
         self._renewed_s = 0.0
         self._renew_now = asyncio.Event()
+        self._delayed_renewal: asyncio.TimerHandle | None = None
         self.epoch = 0
         self.keeps_serving = False
         self.lost: asyncio.Future[QuiesceError] = self._loop.create_future()
@@ -135,12 +127,15 @@ class BackupLease:
             for task in tasks:
                 task.cancel()
 
-    def return_replica_to_service(self, reason: str) -> None:
-        """Stop draining the replica immediately. The job keeps the lease, and therefore the checkpoint."""
+    def return_replica_to_service(self, reason: str, delay_s: float = 0.0) -> None:
+        """Stop draining the replica with the next renewal, which is sent after `delay_s` at the latest.
+
+        The job keeps the lease, and therefore the checkpoint.
+        """
         if not self.keeps_serving:
             self.keeps_serving = True
             self._runner.add_event(f"node {self._runner.job.backup.node_id} returns to service: {reason}")
-            self._renew_now.set()
+            self._delayed_renewal = self._loop.call_later(delay_s, self._renew_now.set)
 
     async def renew(self) -> None:
         """Renew the drain lease, retrying until it expires, so that an election does not waste hours of work.
@@ -148,6 +143,8 @@ class BackupLease:
         Raises:
             LeaseLost: the lease expired or was released.
         """
+        if self._delayed_renewal is not None:
+            self._delayed_renewal.cancel()
         while True:
             requested_s = self._loop.time()
             expires_s = self._renewed_s + self._ttl_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Self
 
 import msgspec
 
@@ -13,34 +14,31 @@ MAX_LEASE_MS = 24 * 3_600_000
 
 
 class BackupStep(StrEnum):
-    """The steps of a backup, in the order in which `BackupAttempt.run` performs them."""
+    """The steps of a backup, in the order in which `BackupAttempt.run` performs them.
 
-    # Check that the repository is usable.
-    CHECK = "check"
-    # Choose the replica.
-    CHOOSE = "choose"
-    # Transfer Raft leadership, if the replica to drain is the leader.
-    LEADERSHIP = "leadership"
-    # Acquire the lease.
-    ACQUIRE = "acquire"
-    # Wait until the replica is drained.
-    DRAIN = "drain"
-    # Append the checkpoint command to the Raft log.
-    PROPOSE = "propose"
-    # Wait until the replica has applied that command.
-    CHECKPOINT = "checkpoint"
-    # Upload the checkpoint, and compare it with the other replicas.
-    SNAPSHOT = "snapshot"
-    # Confirm that the job still holds the lease.
-    FENCE = "fence"
-    # Write the manifest.
-    PUBLISH = "publish"
-    # If the outcome of that write is unknown, find the manifest or withdraw the snapshot.
-    SETTLE = "settle"
-    # Release the lease.
-    RELEASE = "release"
-    # Wait until the replica is back in service.
-    RETURN = "return"
+    This is the only list of them. Clients display a step's name and its description, which the job carries.
+    """
+
+    description: str
+
+    def __new__(cls, name: str, description: str = "") -> Self:
+        """Create a step whose value is its name."""
+        step = str.__new__(cls, name)
+        step._value_ = name
+        step.description = description
+        return step
+
+    CHECK = "check", "checking the repository"
+    CHOOSE = "choose", "choosing a replica"
+    LEADERSHIP = "leadership", "transferring leadership away from the replica"
+    ACQUIRE = "acquire", "acquiring the lease on the replica"
+    CHECKPOINT = "checkpoint", "determining the snapshot's log position"
+    SNAPSHOT = "snapshot", "uploading the checkpoint, and comparing it with the other replicas"
+    FENCE = "fence", "confirming that the job may still publish"
+    PUBLISH = "publish", "writing the manifest"
+    SETTLE = "settle", "finding out whether the manifest was written"
+    RELEASE = "release", "releasing the lease"
+    RETURN = "return", "waiting until the replica is back in service"
 
 
 class JobTimeouts(msgspec.Struct, frozen=True):
@@ -55,8 +53,7 @@ class JobTimeouts(msgspec.Struct, frozen=True):
     recover_ms: int = 20_000
     leadership_ms: int = 25_000
     acquire_ms: int = 10_000
-    drain_ms: int = 60_000
-    propose_ms: int = 15_000
+    checkpoint_ms: int = 15_000
     # Maximum time without progress in the steps that take longer with more data: the replica applies its backlog, the
     # worker uploads the pages, and the coordinator checks and locks each object. The whole snapshot may take days.
     stall_ms: int = 120_000

@@ -28,11 +28,12 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 
 
 async def upload_pages(
-    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, writer_id: str, stall_s: float
+    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, writer_id: str, log_index: int, stall_s: float
 ) -> tuple[bytes, ReplicaContentId]:
     """Have the chosen replica upload its checkpoint to the repository, and record the statistics in the job.
 
-    `writer_id` identifies the writer lease that protects the uploaded packs. `stall_s` is the idle timeout.
+    `writer_id` identifies the writer lease that protects the uploaded packs. `log_index` is the checkpoint's position,
+    which the replica may not have reached yet. `stall_s` is the idle timeout.
 
     Returns:
         The encoded draft manifest, and the digests to compare with the other replicas.
@@ -48,6 +49,7 @@ async def upload_pages(
         max_response_bytes=MESSAGE_BYTES,
         full=backup.request.full,
         writer_id=writer_id,
+        log_index=log_index,
         stall_ms=round(stall_s * 1000),
     )
     responses = nodes.take_snapshot(backup.node_id, request, idle_s=stall_s)
@@ -61,7 +63,7 @@ async def upload_pages(
     # each page's last write). If the checksums then do not match, the worker falls back to reading everything.
     if backup.reread_reason:
         runner.add_event(
-            f"node {backup.node_id} read all records again, because the base snapshot or a page stamp was wrong: "
+            f"node {backup.node_id} read all records again, because the first pass did not match its checksums: "
             f"{backup.reread_reason}"
         )
     runner.add_event(
@@ -104,6 +106,8 @@ async def _follow_upload(
             # A stuck or waiting worker keeps reporting, so only a change in the counters is treated as progress.
             response.ClearField("manifest_draft")
             response.ClearField("repository_wait")
+            if response.entries_behind and not progress.entries_behind:
+                runner.add_event(f"node {node_id} has to apply {response.entries_behind:,} more log entries first")
             if response != progress:
                 runner.report_progress()
                 runner.publish_progress(_build_counters(response))

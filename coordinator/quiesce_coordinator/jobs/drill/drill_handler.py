@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from quiesce import reasons
-from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.v1.drill_job_pb2 import DrillReport
 from quiesce.v1.drills_pb2 import RunDrillRequest
@@ -20,6 +19,7 @@ from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.repositories.access import Lane, Repositories
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -56,7 +56,7 @@ class DrillHandler(JobHandler):
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: DaemonClient,
         repositories: Repositories,
         make_cluster: Callable[[], TemporaryCluster],
         timeouts: DrillTimeouts,

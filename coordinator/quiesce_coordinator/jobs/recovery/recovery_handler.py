@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Sequence
 import structlog
 
 from quiesce import reasons
-from quiesce.client import AsyncClient
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import FailedAfterChange, NotApplied, QuiesceError, Scope, WrongCluster, is_error
 from quiesce.limits import RECOVERIES
@@ -46,6 +45,7 @@ from quiesce_core.recovery.hidden import (
     list_hidden_names,
     settle_attempts,
 )
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, AdmissionController, Pool, Slot
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -67,7 +67,7 @@ def build_recovery_job(request: RecoverRequest, user: str) -> Job:
 class RecoveryHandler(JobHandler):
     """Admits and runs recoveries. Jobs and dry runs are limited by separate admission pools."""
 
-    def __init__(self, client: AsyncClient, processes: RecoveryProcesses, admission: AdmissionController) -> None:
+    def __init__(self, client: DaemonClient, processes: RecoveryProcesses, admission: AdmissionController) -> None:
         self.store = JobStore(client, JOB_KIND_RECOVERY)
         self.processes = processes
         self._client = client

@@ -96,13 +96,13 @@ func checkCount(err error, count, expected int) error {
 
 func buildQuiesceCall(w workload) call {
 	if w.operation == "read" {
-		members := connect(w.members, healthyRoundRobin)
+		router := newReadRouter(w)
 		return func(ctx context.Context) error {
 			request, response := &quiesce.GetRequest{Database: database}, &quiesce.GetResponse{}
 			for _, position := range chooseRecords(w) {
 				request.Ids = append(request.Ids, &quiesce.RecordId{Cluster: uint32(w.recordCluster), Position: position})
 			}
-			err := members.Invoke(ctx, "/quiesce.v1.Records/Get", request, response)
+			err := router.get(ctx, request, response)
 			return checkCount(err, len(response.Records), w.batch)
 		}
 	}

@@ -60,7 +60,7 @@ HOLD = {
     "check": (RepositoryHandle, "check_writable"),
     "choose": (DaemonAdmin, "statuses"),
     "acquire": (DaemonAdmin, "acquire_lease"),
-    "propose": (DaemonAdmin, "checkpoint"),
+    "checkpoint": (DaemonAdmin, "checkpoint"),
     "snapshot": (DaemonAdmin, "take_snapshot"),
     "fence": (DaemonAdmin, "renew_lease"),
     "publish": (RepositoryHandle, "publish_draft"),
@@ -78,6 +78,7 @@ async def test_another_coordinator_resumes_from_any_step(
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
         if step == "choose":
+            held.setattr("quiesce_coordinator.jobs.backup.attempt._RECENT_S", 0)
             # The repository check also requests the statuses, so hang only after it has written the job's marker.
             held.setitem(cluster.hooks, name, lambda: Path(repository, "writers").exists() and hang())
         elif owner is DaemonAdmin:
@@ -92,7 +93,7 @@ async def test_another_coordinator_resumes_from_any_step(
     record = await wait_for_job_end(two, running.job.id)
     assert record.state == JOB_STATE_SUCCEEDED, record
     assert len(await two.snapshots.get(repository).list_snapshots()) == 1
-    assert len(cluster.drained) == (2 if step in ("propose", "snapshot", "fence", "publish") else 1)
+    assert len(cluster.drained) == (2 if step in ("checkpoint", "snapshot", "fence", "publish") else 1)
     assert cluster.lease is None
     assert any("took over the job" in event.text for event in record.events)
     await two.stop()
@@ -157,7 +158,7 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
 async def test_backup_survives_twenty_takeovers(tmp_path: Path, takeovers: int, state: int) -> None:
     cluster = BackupCluster(tmp_path)
     cluster.hooks["checkpoint"] = hang
-    one, running = await start_job(cluster, new_repository(tmp_path), "propose")
+    one, running = await start_job(cluster, new_repository(tmp_path), "checkpoint")
     for count in range(1, takeovers + 1):
         await async_until(lambda count=count: cluster.calls["checkpoint"] == count)
         await one.die()

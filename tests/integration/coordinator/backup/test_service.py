@@ -107,7 +107,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert job.backup.node_id in (2, 3)
     steps = list(dict.fromkeys(progress.step for progress in seen))
-    wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
+    wanted = ["acquire", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert [step for step in steps if step in wanted] == wanted
     assert any(progress.progress.total for progress in seen)
     assert [s.id for s in await coordinator.snapshots.list()] == [job.snapshot_id]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,11 @@ from msgspec.structs import replace
 
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository import Repository
 from quiesce_core.repository.storage import storage
+from quiesce_node.raft.node import ConsensusStatus
 from tests.support.cluster.backups import BackupCluster
+from tests.support.cluster.log import InstantConsensus
 from tests.support.coordinator.parts import POLICY, LeadingJobs, new_repository
 from tests.support.virtual_time import ThreadGate
 
@@ -43,20 +45,23 @@ def check_outcome(job: Job, step: str, *, makes_progress: bool) -> None:
     assert makes_progress or any(event.step == step and "2 s" in event.text for event in job.events), job.events
 
 
-async def test_replica_with_a_backlog(tmp_path: Path, makes_progress: bool) -> None:
+async def test_replica_with_a_backlog(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, makes_progress: bool) -> None:
     cluster = BackupCluster(tmp_path)
     loop = asyncio.get_running_loop()
     for number in range(STEP_S):
         await cluster.async_client.create_database(f"backlog{number}")
     started_s = loop.time()
 
-    def report_backlog(status: NodeStatus) -> None:
-        if status.checkpoints and (elapsed_s := int(loop.time() - started_s)) <= STEP_S:
-            del status.checkpoints[:]
-            status.applied_index = elapsed_s if makes_progress else 1
+    get_status = InstantConsensus.get_status
 
-    cluster.hooks["status_answer"] = lambda status: report_backlog(status.proto)
-    check_outcome(await run_backup(cluster, tmp_path), "checkpoint", makes_progress=makes_progress)
+    def report_backlog(consensus: InstantConsensus) -> ConsensusStatus:
+        status = get_status(consensus)
+        if cluster.list_checkpoints() and (elapsed_s := int(loop.time() - started_s)) <= STEP_S:
+            return dataclasses.replace(status, applied_index=elapsed_s if makes_progress else 1)
+        return status
+
+    monkeypatch.setattr(InstantConsensus, "get_status", report_backlog)
+    check_outcome(await run_backup(cluster, tmp_path), "snapshot", makes_progress=makes_progress)
 
 
 def read_object(repository: Repository, *_: object, **__: object) -> None:

@@ -141,7 +141,7 @@ async def test_a_policy_copies_to_a_site_without_locks_only_after_it_is_accepted
 
 
 async def test_without_the_cluster_snapshots_are_read_but_not_written(cluster: InProcessCluster, location: str) -> None:
-    cluster.fail["scan_packed"] = [NoLeader(), NoLeader()]
+    cluster.fail["read_state"] = [NoLeader(), NoLeader()]
     repositories = start(cluster, location)
     assert await repositories.get(location).list_snapshots() == []
     with pytest.raises(NoLeader):

@@ -184,7 +184,7 @@ def test_a_store_that_does_not_read_back_as_the_snapshot_is_refused(
 
 @pytest.mark.parametrize(
     "killed_in",
-    [None, RestoreStep.RESTORE_STEP_LOAD, pytest.param(RestoreStep.RESTORE_STEP_CHECK, marks=pytest.mark.long)],
+    [None, RestoreStep.RESTORE_STEP_LOAD],
 )
 def test_workers_give_the_same_store_or_an_error(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_in: int | None

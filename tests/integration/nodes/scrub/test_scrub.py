@@ -30,6 +30,7 @@ from quiesce_node.scrub.progress import ScrubPosition, ScrubProgress, ScrubRepor
 from quiesce_node.scrub.scheduler import Scrubber
 from quiesce_node.scrub.worker import run_scrub_step
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
+from tests.support.cleanup import set_python_path
 from tests.support.nodes import damages, entries
 from tests.support.nodes.checksums import add_people, record_verification
 from tests.support.nodes.directories import make_killed_node
@@ -350,7 +351,7 @@ async def test_failing_step_is_repeated_and_makes_the_scrub_overdue(
     scrubbed: ScrubbedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(_FAILING_READS.format(attempts=str(attempts := tmp_path / "attempts")))
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    set_python_path(monkeypatch, tmp_path)
     monkeypatch.setattr(scheduler, "MAX_RETRY_PAUSE_S", 0.01)
     attempts.touch()
     async with scrubbed.start() as scrubber:
@@ -359,7 +360,7 @@ async def test_failing_step_is_repeated_and_makes_the_scrub_overdue(
         status = scrubber.get_status()
         assert (status.damage, "DISK_FAILED" in status.obstacle) == ("", True)
         assert status.deadline_ms < scrubbed.now_ms
-        monkeypatch.delenv("PYTHONPATH")
+        set_python_path(monkeypatch)
         await async_until(lambda: scrubber.get_status().completed_ms)
         assert not scrubber.get_status().obstacle
 

@@ -298,6 +298,14 @@ def test_lease_released_in_checkpoint_entry_leaves_no_checkpoint(tmp_path: Path)
     assert replica.state.checkpoints.list_epochs() == []
 
 
+def test_lease_within_one_batch_of_entries_leaves_no_checkpoint(tmp_path: Path) -> None:
+    """This happens on a replica that lags, and when the log is applied again after a power cut."""
+    replica = Replica(tmp_path)
+    commands = [acquire_lease(1), checkpoint_command(1), release_lease(1)]
+    replica.state.apply([entry(index, command) for index, command in enumerate(commands, 1)])
+    assert replica.state.checkpoints.list_epochs() == []
+
+
 def test_start_removes_checkpoints_of_ended_leases(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(acquire_lease(1, ttl_ms=1000))

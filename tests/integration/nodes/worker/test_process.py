@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import signal
+import re
 import subprocess
 import sys
 import threading
@@ -24,19 +23,17 @@ from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
 from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress, SnapshotProgress
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.throttle import Throttle
+from quiesce_core.daemon.fork_server import ForkedChild, fork_server
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.checksums import digest_definitions
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
-from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.store import Store
 from quiesce_node.worker.orders import WorkerOrder
-from quiesce_node.worker.priority import ProcessorShare
 from quiesce_node.worker.process import WorkerProgram, run_worker
 from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
-from quiesce_node.worker.walk import PAGES_PER_READER
-from tests.support.children import is_dead, list_children
+from tests.support.children import is_dead
+from tests.support.cleanup import set_python_path
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
 from tests.support.repository.verification import verify_snapshot
@@ -77,9 +74,16 @@ def as_verification(task: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def pids(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The processes of the workers that a test starts. They keep their priority."""
+    """The processes of the workers that a test starts."""
     started: list[int] = []
-    monkeypatch.setattr("quiesce_node.worker.process.lower_priority", lambda pid, *, idle: started.append(pid) or idle)
+    fork_child = fork_server.fork_child
+
+    async def fork_and_record(*arguments: Any, **options: Any) -> ForkedChild:
+        child = await fork_child(*arguments, **options)
+        started.append(child.pid)
+        return child
+
+    monkeypatch.setattr(fork_server, "fork_child", fork_and_record)
     return started
 
 
@@ -164,7 +168,6 @@ _DAEMON = """
 import asyncio, os, pathlib, sys
 from quiesce_node.worker import process, runner
 from tests.support.nodes.snapshots import build_worker_task
-process.lower_priority = lambda pid, idle: print(pid, flush=True)
 asyncio.run(process.run_worker(
     runner.SNAPSHOT, build_worker_task(*map(pathlib.Path, sys.argv[1:])), node_id=2,
     choose_order=lambda: process.WorkerOrder(1000, False), on_report=lambda _: os._exit(0),
@@ -173,7 +176,8 @@ asyncio.run(process.run_worker(
 
 
 def test_worker_cleans_up_when_its_daemon_dies(checkpoint: Path, repository: Path) -> None:
-    pid = int(subprocess.check_output([sys.executable, "-c", _DAEMON, checkpoint, repository], cwd=ROOT).split()[0])
+    log = subprocess.check_output([sys.executable, "-c", _DAEMON, checkpoint, repository], cwd=ROOT, text=True)
+    [pid] = map(int, re.findall(r"pid=(\d+)", log))
     until(lambda: is_dead(pid))
     assert has_no_leftovers(repository)
 
@@ -244,27 +248,10 @@ def test_rate_change_wakes_waiting_thread() -> None:
     assert ended.wait(20), "it would have waited for thirty years"
 
 
-async def test_starved_worker_is_replaced_once(
-    checkpoint: Path, repository: Path, pids: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
-    assert (await collect_reports(build_worker_task(checkpoint, repository)))[-1].records == _RECORDS
-    assert len(pids) == 2
-
-
-async def test_worker_stopped_during_replacement_is_not_restarted(
-    pids: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
-    with pytest.raises(LeaseLost):
-        await collect_reports(None, SNAPSHOT, Mock(side_effect=[FAST, LeaseLost(epoch=7)]))
-    assert [is_dead(pid) for pid in pids] == [True]
-
-
 async def test_worker_is_notified_when_clients_leave_and_return(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    set_python_path(monkeypatch, ROOT)
     heard: list[bool] = []
     program = WorkerProgram("echo", "tests.support.children:report_clients", bool, is_result=lambda _: len(heard) == 3)
     async with asyncio.timeout(_DEADLINE_S):
@@ -285,52 +272,6 @@ def build_workers(checkpoint: Path) -> CheckpointWorkers:
         has_clients=lambda: False,
         on_damage=Mock(),
     )
-
-
-async def test_snapshot_uses_the_worker_that_the_drain_has_started(
-    checkpoint: Path, repository: Path, pids: list[int]
-) -> None:
-    workers = build_workers(checkpoint)
-    workers.start_snapshot_worker_early()
-    request = build_worker_task(checkpoint, repository, epoch=7).request
-    for started_count in (1, 2):
-        reports = [report async for report in workers.create_snapshot(request)]
-        assert (reports[-1].records, len(pids)) == (_RECORDS, started_count)
-
-
-async def test_unused_worker_ends_with_the_drain_and_with_the_node(checkpoint: Path, pids: list[int]) -> None:
-    workers = build_workers(checkpoint)
-    workers.start_snapshot_worker_early()
-    workers.get_lease = lambda: None
-    await run_until_first_completes(workers.run(), asyncio.to_thread(until, lambda: pids and is_dead(pids[0])))
-    workers.start_snapshot_worker_early()
-    await workers.stop()
-    assert [is_dead(pid) for pid in pids] == [True, True]
-
-
-@pytest.mark.parametrize("keep_serving", [False, True])
-async def test_with_clients_only_a_drained_node_has_readers(
-    tmp_path: Path, repository: Path, pids: list[int], keep_serving: bool
-) -> None:
-    checkpoint = make_checkpoint(tmp_path, 2 * PAGES_PER_READER * 1024)
-    workers = build_workers(checkpoint)
-    workers.get_lease = lambda: ReplicaLease(node_id=2, epoch=7, keep_serving=keep_serving)
-    workers.has_clients = lambda: True
-    request = build_worker_task(checkpoint, repository, epoch=7, rate_limit=500_000).request
-    async with contextlib.aclosing(workers.create_snapshot(request)) as reports:
-        while not (await anext(reports)).records:
-            pass
-        readers = await asyncio.to_thread(list_children, pids[0])
-        os.kill(pids[0], signal.SIGKILL)
-        await workers.stop()
-    assert len(readers) == (0 if keep_serving or count_usable_cores() == 1 else 2)
-    until(lambda: all(map(is_dead, readers)))
-
-
-def test_worker_imports_nothing_that_only_daemons_need() -> None:
-    code = "import sys, quiesce_core.daemon.child_main, quiesce_node.worker.programs; print(*sys.modules)"
-    modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
-    assert not {"asyncio", "grpc", "importlib.metadata", "structlog"}.intersection(modules)
 
 
 async def test_cancelled_waiter_does_not_cancel_termination(

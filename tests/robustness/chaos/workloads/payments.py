@@ -16,7 +16,7 @@ from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
 from quiesce.text import clock_ms
-from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import Job
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import Store
@@ -30,8 +30,8 @@ from tests.support.nodes.entries import scan_cluster
 _MAX_PAYMENTS = 200
 _PAUSE_S = 0.15
 _AUDIT_PAUSE_S = 0.5
-_BACKUP_PAUSE_S = 4.0
-_CHECKPOINT_TIMEOUT_S = 10.0
+_BACKUP_PAUSE_S = 2.0
+_BACKUP_TIMEOUT_S = 30.0
 _LEASE_MS = 10_000
 _SCHEMA = ("CREATE CLASS Account EXTENDS V", "CREATE CLASS Payment EXTENDS E")
 _SCRIPT = """
@@ -161,19 +161,22 @@ class PaymentWorkload:
     async def _check_new_snapshot(self, ledger: Ledger) -> None:
         recorder = self._world.recorder
         acknowledged = ledger.list_acknowledged()
-        job = Job()
+        began_s = recorder.seconds()
         try:
             async with AsyncCoordinator(COORDINATOR) as coordinator:
                 job = await _run_backup(coordinator.backups, ledger.database)
         except QuiesceError as error:
             recorder.note(f"backup: {error.message()}")
-        if job.state != JOB_STATE_SUCCEEDED:
+            step = error.fields.get("step")
+            recorder.backup_failures[f"{error.name} in the step {step}" if step else error.name] += 1
             recorder.count("snapshot", "failed")
             return
+        ended_s = recorder.seconds()
         state = await asyncio.to_thread(self._restore_ledger, job.snapshot_id, ledger.database)
         ledger.check(f"snapshot {job.snapshot_id}", state, acknowledged)
         recorder.note(f"snapshot {job.snapshot_id} is checked: {len(state) - ACCOUNTS} payments")
         recorder.count("snapshot", "ok")
+        recorder.checked_backups.append((began_s, ended_s))
 
     def _restore_ledger(self, snapshot_id: str, database: str) -> LedgerState:
         directory = self._directory / f"restored-{snapshot_id}"
@@ -186,19 +189,15 @@ class PaymentWorkload:
 
 
 async def _run_backup(backups: AsyncBackups, database: str) -> Job:
-    """Return the ended job. Cancel it if its replica is cut off from the log, so that the next backup can begin."""
-    job = Job()
-    loop = asyncio.get_running_loop()
+    """Return the job if it succeeds, and raise its error otherwise."""
     # A drain would move the leadership, and disturb the faults that aim at the leader.
     backup = await backups.create(databases=[database], repository="default", lease=_LEASE_MS / 1000, drain="never")
     try:
-        async with asyncio.timeout(None) as timeout:
-            async for update in backup.watch():
-                job = update.proto.job
-                timeout.reschedule(loop.time() + _CHECKPOINT_TIMEOUT_S if update.step == "checkpoint" else None)
+        return (await asyncio.wait_for(backup.wait(), _BACKUP_TIMEOUT_S)).proto
     except TimeoutError:
-        return (await backup.cancel()).proto
-    return job
+        # Its replica is probably cut off from the log. Let the next backup begin.
+        await backup.cancel()
+        return (await backup.wait()).proto
 
 
 async def _pay_by_script(client: AsyncClient, database: str, **parameters: int) -> None:

@@ -369,3 +369,36 @@ def test_drained_node_is_avoided_until_a_newer_report_or_until_no_other_node_is_
     routing.handle_event(NodeFailed(A), 0.0)
     routing.handle_event(NodeFailed(B), 0.0)
     assert readers() == {C}
+
+
+def build_drained_router() -> Router:
+    """Return a router whose leader is A, and whose drained node is C."""
+    router = Router([A], Random(0))
+    router.handle_event(MembersReported(((1, A), (2, B), (3, C)), leader_id=1), 0)
+    router.handle_event(DrainReported(3, log_index=1), 0)
+    return router
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "read_s", "used_nodes"),
+    [
+        pytest.param(0.02, 0.003, {B}, id="light load"),
+        pytest.param(0.001, 0.001, {A, B}, id="one read after another"),
+        pytest.param(1, 0.06, {A, B}, id="rare reads that queue at the follower"),
+    ],
+)
+def test_reads_spare_the_leader_while_the_followers_keep_up(
+    interval_s: float, read_s: float, used_nodes: set[str]
+) -> None:
+    router = build_drained_router()
+    for number in range(int(5 / interval_s)):
+        router.handle_event(NodeResponded(B, read_s), number * interval_s)
+    assert {router.choose_node(RoutingTarget.SERVING, 5, is_short_read=True) for _ in range(4)} == used_nodes
+    assert {router.choose_node(RoutingTarget.SERVING, 10, is_short_read=True) for _ in range(4)} == {B}
+
+
+def test_leader_reads_during_a_drain_if_the_follower_does_not() -> None:
+    router = build_drained_router()
+    assert router.choose_node(RoutingTarget.SERVING, 1, tried={B}) == A
+    router.handle_event(NodeFailed(B), 1)
+    assert router.choose_node(RoutingTarget.SERVING, 1, is_short_read=True) == A

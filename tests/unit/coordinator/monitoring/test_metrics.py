@@ -127,10 +127,10 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
 
     await check(is_diverged=True)
     # While the cluster is unreachable, the last known state is reported.
-    list_backups.side_effect, cluster.fail["scan_packed"] = NoLeader(), [NoLeader()] * 1_000
+    list_backups.side_effect, cluster.fail["read_state"] = NoLeader(), [NoLeader()] * 1_000
     await check(is_diverged=True, is_reachable=False)
     list_backups.side_effect = None
-    cluster.fail["scan_packed"] = []
+    cluster.fail["read_state"] = []
     backups.insert(0, job(confirmed_nodes=[1, 2, 3]))
     await check(is_diverged=False)
     running.cancel()

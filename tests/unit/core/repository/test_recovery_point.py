@@ -174,8 +174,10 @@ def test_unresponsive_storage_times_out(aged: AgedSnapshot, monkeypatch: pytest.
 
 def test_abandoned_read_leaves_no_thread(aged: AgedSnapshot) -> None:
     database = aged.open()[0].open_database("world")
+    # The traceback of an earlier test may keep its read alive until the next garbage collection.
+    earlier_threads = set(threading.enumerate())
     next(database.read_pages(database.list_pages()))
-    until(lambda: all(thread.name != "pack-reads" for thread in threading.enumerate()), 60, "the threads end")
+    until(lambda: set(threading.enumerate()) <= earlier_threads, 60, "the threads end")
 
 
 def test_damage_between_two_segments_stops_only_the_verification(aged: AgedSnapshot, tmp_path: Path) -> None:

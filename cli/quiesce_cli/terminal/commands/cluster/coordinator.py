@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from typing import Any
 
@@ -11,8 +10,6 @@ import click
 from quiesce_coordinator.config import KEYS, parse_coordinator_config
 from quiesce_core.daemon import speed_up_imports
 from quiesce_core.daemon.configuration import add_config_options, warn_of_unknown_variables
-
-_NICE = 10
 
 
 @click.command("coordinator", context_settings={"auto_envvar_prefix": "QUIESCE_COORDINATOR"})
@@ -27,8 +24,6 @@ def start_coordinator(**values: Any) -> None:
         from quiesce_coordinator.daemon import serve
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
 
-    # Lower the CPU priority, so that a node on the same host can serve its clients first. Child processes inherit it.
-    os.nice(_NICE)
     configure_logs(log_format=settings.log_format, level=settings.log_level)
     warn_of_unknown_variables()
     run_daemon_process(partial(serve, settings), settings.certificates, settings.key_file, insecure=settings.insecure)

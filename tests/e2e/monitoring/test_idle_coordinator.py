@@ -1,0 +1,27 @@
+"""An idle coordinator hardly calls the nodes, whose processor time belongs to the clients."""
+
+import time
+from collections import Counter
+from pathlib import Path
+
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from tests.support.e2e.metrics import scrape
+
+# It makes two calls a second. A busy machine adds some, because a slow node is hedged with another.
+MAX_CALLS_PER_S = 2.5
+
+
+def count_calls(cluster: Cluster) -> Counter[str]:
+    counts = (scrape(cluster.metrics[address])["requests_total"] for address in cluster.members.values())
+    return sum(map(Counter, counts), Counter[str]())
+
+
+def test_calls_of_an_idle_minute(tmp_path: Path) -> None:
+    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER) as cluster:
+        with cluster.backups() as backups:
+            backups.create().wait()
+        started_s = time.monotonic()
+        earlier_calls = count_calls(cluster)
+        time.sleep(60)
+        calls = count_calls(cluster) - earlier_calls
+        assert 0 < calls.total() <= MAX_CALLS_PER_S * (time.monotonic() - started_s), calls
