@@ -28,6 +28,7 @@ THREAD_MODULES = {
     # In the process of a worker.
     "nodes/quiesce_node/worker/heartbeat.py",
     "nodes/quiesce_node/worker/orders.py",
+    "nodes/quiesce_node/worker/walk.py",
 }
 _DAEMON_PATH = re.compile(r"coordinator/|nodes/quiesce_node/(?!raft/|store/)")
 _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")

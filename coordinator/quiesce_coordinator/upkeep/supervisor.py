@@ -48,6 +48,7 @@ from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.daemon.children import Child, ChildFailed, run_child
+from quiesce_core.server.system_cache import share_validation
 
 log = structlog.get_logger("archive")
 
@@ -158,6 +159,9 @@ class ArchiveSupervisor:
         """
         async with self._switch_lock:
             with postpone_on_error():
+                if await self._is_off():
+                    self._stored_state = None
+                    return
                 policy = await self._load_policy()
                 if policy is None:
                     await self._turn_off()
@@ -184,11 +188,18 @@ class ArchiveSupervisor:
         # Returning would count as a success and clear the last error, which must stay until an archiver writes a file.
         raise WorkPostponed
 
+    async def _is_off(self) -> bool:
+        """Return whether no policy needs the change log, and nothing has left it on."""
+        # An outdated "yes" only delays the work until its next run, so a recent validation is enough.
+        with share_validation(max_age_s=_IDLE_PERIOD_MS / 1000):
+            return await self._load_policy() is None and not await self._may_have_change_log()
+
+    async def _may_have_change_log(self) -> bool:
+        # Without an archive state, no coordinator enabled the change log. But a promotion also enables it.
+        return bool(await self._states.load_all()) or await self._has_change_log_of_promotion()
+
     async def _turn_off(self) -> None:
         entries = await self._states.load_all()
-        # Without an archive state, no coordinator enabled the change log. But a promotion also enables it.
-        if not entries and not await self._has_change_log_of_promotion():
-            return
         self._leadership.check_is_leader()
         await self._client.admin.set_change_log(enabled=False)
         hit_failpoint("archive.disabled")
@@ -197,7 +208,7 @@ class ArchiveSupervisor:
         log.info("continuous backup is off")
 
     async def _has_change_log_of_promotion(self) -> bool:
-        was_standby = (await self._client.admin.get_replication()).HasField("source")
+        was_standby = (await self._client.system.read_state()).was_standby
         return was_standby and (await fetch_change_log(self._client)).enabled
 
     async def _load_or_begin_state(self, spec: PolicySpec) -> ArchiveState:

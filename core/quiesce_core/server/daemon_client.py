@@ -176,7 +176,7 @@ class DaemonAdmin(AsyncAdmin):
         answers = await self._majority.read(
             internal_rpc.ChangeLog.GetSystemState(class_names=class_names),
             f"the coordinator's documents of class {required_class}" if required_class else "the role of the cluster",
-            lambda answer: (answer.role, answer.checksums.get(required_class)),
+            lambda answer: (answer.role, answer.was_standby, answer.checksums.get(required_class)),
         )
         newest = max(answers, key=lambda answer: answer.applied_index)
         for name in class_names:

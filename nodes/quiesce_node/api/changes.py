@@ -156,7 +156,10 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         state = self._state.store.state
         checksums = await self._read_store(lambda: _read_class_checksums(self._state.store, request.class_names))
         return change_log_pb2.SystemState(
-            checksums=checksums, role=state.replication.role, applied_index=state.position.log_index
+            checksums=checksums,
+            role=state.replication.role,
+            applied_index=state.position.log_index,
+            was_standby=state.replication.HasField("source"),
         )
 
     async def SetChangeLog(self, request: change_log_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:

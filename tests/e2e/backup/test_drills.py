@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Iterator
@@ -68,17 +69,17 @@ def left_on_disk(cluster: Cluster) -> list[str]:
     return [path.name for path in (cluster.directory / "spool").glob("drill-*")]
 
 
-def processes_of(directory: Path) -> list[str]:
-    """Return the ids of the processes whose temporary files are below a directory."""
-    found = []
-    for file in Path("/proc").glob("[0-9]*/environ"):
-        try:
-            environment = file.read_bytes()
-        except OSError:
-            continue
-        if f"TMPDIR={directory}".encode() in environment:
-            found.append(file.parent.name)
-    return found
+def list_drill_processes(cluster: Cluster) -> list[int]:
+    return cluster.coordinator.find_children("quiesce: drill")
+
+
+def have_exited(pids: list[int]) -> bool:
+    for pid in pids:
+        # A zombie has an empty command line.
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/cmdline").read_bytes():
+                return False
+    return True
 
 
 def verified_ms(cluster: Cluster, snapshot_id: str) -> int:
@@ -110,7 +111,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert steps == ["choose", "start", "restore", "count", "stop", "check", "record", "clean"]
     assert [one["step"] for one in said if "step" in one][:3] == ["choose", "start", "restore"]
     assert left_on_disk(cluster) == []
-    assert processes_of(cluster.directory / "spool") == []
+    assert list_drill_processes(cluster) == []
 
     assert before_ms <= verified_ms(cluster, snapshot_id) <= time.time_ns() // 1_000_000
     # Also without a cluster.
@@ -193,10 +194,11 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
     drill_id = in_restore(cluster, snapshot_id)
     until(held.exists, 60, "the drill has restored the snapshot")
     assert left_on_disk(cluster)
-    assert processes_of(cluster.directory / "spool")
+    pids = list_drill_processes(cluster)
+    assert pids
     cluster.coordinator.kill()
     # No cleanup has run yet, so the operating system must stop the drill's node.
-    until(lambda: not processes_of(cluster.directory / "spool"), 10, "the node has gone with its coordinator")
+    until(lambda: have_exited(pids), 10, "the node has gone with its coordinator")
     assert left_on_disk(cluster), "the drill had ended before: the test shows nothing"
     cluster.coordinator.start()
     until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)
@@ -207,8 +209,9 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
 @pytest.mark.long
 def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
     drill_id = in_restore(cluster, backup(cluster))
+    pids = list_drill_processes(cluster)
     assert cluster.coordinator.stop() == 0
     assert left_on_disk(cluster) == []
-    assert processes_of(cluster.directory / "spool") == []
+    assert have_exited(pids)
     cluster.coordinator.start()
     until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)

@@ -87,7 +87,7 @@ async def start_slow_snapshot(cluster, nodes, out_id, epoch, snapshot_id):
     """Start a snapshot that would take hours; return the call and the worker's process ids."""
 
     def list_started_workers():
-        return re.findall(r"snapshot worker started .*pid=(\d+) ", cluster.nodes[out_id].log.read_text())
+        return re.findall(r"snapshot worker started .*pid=(\d+)\s", cluster.nodes[out_id].log.read_text())
 
     # Any child is not enough: the next call could then overtake this one, and be the one that is replaced.
     earlier_count = len(list_started_workers())

@@ -168,9 +168,12 @@ class SystemState(_message.Message):
     CHECKSUMS_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    WAS_STANDBY_FIELD_NUMBER: _builtins.int
     role: _changes_pb2.ClusterRole.ValueType
     applied_index: _builtins.int
     """The index of the last log entry that the replica has applied."""
+    was_standby: _builtins.bool
+    """Whether the cluster is a standby, or was one before its promotion."""
     @_builtins.property
     def checksums(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """The sum of the rolling checksums of each requested class's record clusters. A missing class is treated as empty."""
@@ -181,10 +184,11 @@ class SystemState(_message.Message):
         checksums: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         role: _changes_pb2.ClusterRole.ValueType = ...,
         applied_index: _builtins.int = ...,
+        was_standby: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "checksums", b"checksums", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "checksums", b"checksums", "role", b"role", "was_standby", b"was_standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

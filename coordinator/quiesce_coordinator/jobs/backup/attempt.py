@@ -86,7 +86,7 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_not_encrypted,
 )
 # A step may use what the previous step has read from the cluster, if that was at most this long ago.
-_RECENT_S = 1.0
+RECENT_READ_S = 1.0
 # After the upload, the replicas usually confirm within this time. The fence's renewal then also ends the drain.
 _CONFIRMATION_S = 0.1
 _REPLICA_STATUS_TIMEOUT_S = 5.0
@@ -259,7 +259,7 @@ class BackupAttempt:
         backup = self._backup
 
         # The job manager has just validated the cache, and the fence will do so again.
-        with share_validation(max_age_s=_RECENT_S):
+        with share_validation(max_age_s=RECENT_READ_S):
             await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
             # A retry waits longer for a replica, to give a failed node time to restart.
             choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
@@ -376,7 +376,7 @@ class BackupAttempt:
         except (errors.NoLeader, errors.Unavailable):
             # The next step waits for the cluster.
             return
-        self._recent_survey = survey, asyncio.get_running_loop().time() + _RECENT_S
+        self._recent_survey = survey, asyncio.get_running_loop().time() + RECENT_READ_S
         criteria = await self._build_criteria(backup.request.node_id)
         if not is_new_repository and not criteria.failed:
             # Spare the nodes that keep serving, unless the replica that will be chosen has a problem.
