@@ -29,8 +29,9 @@ _CHEAP_FIXTURES = ("identity", "forked_starts", "patient_connections")
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 # Otherwise a test whose bucket stays away would wait ten minutes for the error.
 os.environ.setdefault("QUIESCE_TEST_STORE_TIMEOUTS", '{"outage_s": 4}')
-# A context of the user would lead the tests to another cluster.
-os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir()) / "quiesce-tests-without-contexts")
+# A context of the user would lead the tests to another cluster. Users cannot share this directory, because Chromium
+# creates it for its owner only.
+os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir()) / f"quiesce-tests-without-contexts-{os.getuid()}")
 # By default, structlog prints the local variables of a traceback. That took seconds, and a gigabyte of memory.
 _PLAIN = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
 structlog.configure(processors=[*structlog.get_config()["processors"][:-1], _PLAIN])

@@ -84,6 +84,7 @@ def main(arguments: list[str]) -> int:
                 names=only or possible,
                 bucket=bucket,
                 with_standby=options.standby,
+                is_sample=options.sample,
                 **sizes,
             )
         )

@@ -48,11 +48,11 @@ def _count_snapshots_under_faults(recorder: Recorder, conductor: Nemesis) -> int
     )
 
 
-def too_few_snapshots(recorder: Recorder, conductor: Nemesis) -> list[str]:
-    """Return a shortcoming if the run proves too little about backups. Only the time of the faults counts."""
+def too_few_snapshots(recorder: Recorder, conductor: Nemesis, max_minutes: float) -> list[str]:
+    """Return a shortcoming if the run proves too little about backups. Up to `max_minutes` of faults count."""
     if not conductor.steps:
         return []
-    minutes = (conductor.steps[-1].healed_s - conductor.steps[0].begun_s) / 60
+    minutes = min(max_minutes, (conductor.steps[-1].healed_s - conductor.steps[0].begun_s) / 60)
     required = math.ceil(_SNAPSHOTS_PER_MINUTE * minutes)
     count = _count_snapshots_under_faults(recorder, conductor)
     if count >= required:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -59,6 +60,7 @@ async def run(
     points: int,
     bucket: FailingBucket | None,
     with_standby: bool,
+    is_sample: bool,
 ) -> RunResult:
     """Run for at least `minutes`. Each fault in `names` is used at least once, even if that takes longer.
 
@@ -131,7 +133,8 @@ async def run(
         recorder.write_histories(directory / "history.txt", _histories(workloads))
     shortcomings = [
         *too_little(recorder, minutes),
-        *too_few_snapshots(recorder, conductor),
+        # A sample runs beside other tests, so the machine's load decides by how much it exceeds its minutes.
+        *too_few_snapshots(recorder, conductor, minutes if is_sample else math.inf),
         *_unproven(conductor, names),
     ]
     text = report(recorder, conductor)
