@@ -16,11 +16,13 @@ from random import Random
 # How long a failed or drained node is avoided, unless a probe finds it serving earlier. Each failed probe restarts the
 # period, so it only expires if no probes are running.
 BLOCK_S = 15.0
-# During a drain, reads spare the leader while the followers keep up. They do if, on average over the last
-# `_READ_WINDOW_S`, fewer than `_MAX_READS_IN_FLIGHT` reads were waiting. A client above that is limited by the latency
-# of its reads, or its reads are queueing at a node. It then uses all serving nodes for `_BUSY_S`.
-_READ_WINDOW_S = 0.1
+# During a drain, reads spare the leader while the followers keep up. A client uses all serving nodes for `_BUSY_S` if:
+# * it has `_MAX_READS_IN_FLIGHT` reads waiting on average, because their latency then limits its throughput. The
+#   average covers `_READ_WINDOW_S`, which is long enough that the random bursts of a light load do not count;
+# * or one read takes `_QUEUED_READ_S`, because other clients have then probably overloaded the follower.
+_READ_WINDOW_S = 0.5
 _MAX_READS_IN_FLIGHT = 0.5
+_QUEUED_READ_S = 0.05
 _BUSY_S = 2.0
 
 
@@ -109,7 +111,7 @@ class _ReadLoad:
         self.in_flight *= math.exp(-abs(now_s - self.updated_s) / _READ_WINDOW_S)
         self.in_flight += duration_s / _READ_WINDOW_S
         self.updated_s = now_s
-        if self.in_flight >= _MAX_READS_IN_FLIGHT:
+        if self.in_flight >= _MAX_READS_IN_FLIGHT or duration_s >= _QUEUED_READ_S:
             self.busy_until = now_s + _BUSY_S
 
 

@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	readWindow       = 100 * time.Millisecond
+	readWindow       = 500 * time.Millisecond
+	queuedRead       = 50 * time.Millisecond
 	maxReadsInFlight = 0.5
 	busyPeriod       = 2 * time.Second
 	drainWaitMs      = 4000
@@ -66,7 +67,7 @@ func (router *readRouter) get(ctx context.Context, request *quiesce.GetRequest, 
 	router.inFlight *= math.Exp(-time.Since(router.updated).Seconds() / readWindow.Seconds())
 	router.inFlight += time.Since(began).Seconds() / readWindow.Seconds()
 	router.updated = time.Now()
-	if router.inFlight >= maxReadsInFlight {
+	if router.inFlight >= maxReadsInFlight || time.Since(began) >= queuedRead {
 		router.busyUntil = router.updated.Add(busyPeriod)
 	}
 	return err

@@ -397,6 +397,15 @@ def test_reads_spare_the_leader_while_the_followers_keep_up(
     assert {router.choose_node(RoutingTarget.SERVING, 10, is_short_read=True) for _ in range(4)} == {B}
 
 
+def test_random_bursts_of_a_light_load_do_not_reach_the_leader() -> None:
+    router = build_drained_router()
+    random = Random(0)
+    now_s = 0.0
+    while (now_s := now_s + random.expovariate(50)) < 14:
+        assert router.choose_node(RoutingTarget.SERVING, now_s, is_short_read=True) == B
+        router.handle_event(NodeResponded(B, random.expovariate(1 / 0.005)), now_s)
+
+
 def test_leader_reads_during_a_drain_if_the_follower_does_not() -> None:
     router = build_drained_router()
     assert router.choose_node(RoutingTarget.SERVING, 1, tried={B}) == A
