@@ -35,7 +35,10 @@ async def _run_cycles(
 ) -> None:
     """Run cycles, each after a backup without clients."""
     target = system.build_target()
-    cycles = Cycles(RATES, {"backup": partial(system.back_up, full=True)}, quiet_kinds)
+    backups = {"backup": partial(system.back_up, full=True)}
+    if isinstance(system, QuiesceSystem):
+        backups["undrained"] = partial(system.back_up, full=True, drain="never")
+    cycles = Cycles(RATES, backups, quiet_kinds)
     os.sync()
     await cycles.warm_up()
     for _ in range(count):

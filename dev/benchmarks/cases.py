@@ -67,6 +67,7 @@ def _list_p99_rows(operation: str) -> list[Row]:
     backup, baseline, control = (f"quiesce {operation} {kind} p99_ms" for kind in ("backup", "baseline", "control"))
     return [
         Row(f"p99 of {operation}", backup, baseline, "no backup", control=control),
+        Row(f"p99 of {operation}", backup, f"quiesce {operation} undrained p99_ms", "`--drain never`"),
         Row(f"p99 of {operation}, control", control, baseline, "no backup"),
     ]
 
@@ -80,6 +81,7 @@ _BACKUP_LATENCY = Case(
     needs_load_generator=True,
     rows=[
         Row("Backup under load", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 2.5),
+        Row("Backup under load", "quiesce backup_s", "quiesce undrained_s", "`--drain never`"),
         *_list_p99_rows("writes"),
         *_list_p99_rows("reads"),
         _compare_costs("p99 of writes", "writes backup p99_ms", "etcd"),
@@ -96,7 +98,6 @@ def _list_drain_rows(layout: drain.Layout) -> list[Row]:
         undrained = f"{quiesce} {operation} undrained p99_ms"
         baseline = f"{quiesce} {operation} baseline p99_ms"
         control = f"{quiesce} {operation} control p99_ms"
-        etcd = f"{layout.name} etcd {operation}"
         # The drain moves reads to the other nodes, which must not slow down the leader's writes.
         gain_goal = 3 if operation == "reads" else 1
         max_rise = 1.4 if operation == "reads" else 1.3
@@ -105,16 +106,22 @@ def _list_drain_rows(layout: drain.Layout) -> list[Row]:
             Row(text, drained, baseline, "no backup", 1 / max_rise, control=control),
             Row(f"{layout.description}: slowest of the {operation}", slowest, baseline, "p99 without a backup", 1 / 5),
             Row(text, drained, undrained, "`--drain never`", gain_goal),
-            Row(text, drained, f"{etcd} backup p99_ms", "etcd's `snapshot save`"),
             Row(f"{text}, control", control, baseline, "no backup"),
-            Row(f"{text} without a backup", baseline, f"{etcd} baseline p99_ms", "etcd"),
         ]
     text = f"{layout.description}: backup of {{drain_records}} records"
-    return [
-        *rows,
-        Row(text, f"{quiesce} backup_s", f"{quiesce} undrained_s", "`--drain never`"),
-        Row(text, f"{quiesce} backup_s", f"{layout.name} etcd backup_s", "etcd"),
-    ]
+    return [*rows, Row(text, f"{quiesce} backup_s", f"{quiesce} undrained_s", "`--drain never`")]
+
+
+def _list_etcd_drain_rows(layout: drain.Layout) -> list[Row]:
+    def compare(text: str, fact: str, reference: str) -> Row:
+        ours, theirs = (f"{layout.name} {system} {fact}" for system in ("quiesce", "etcd"))
+        return Row(f"{layout.description}: {text}", ours, theirs, reference)
+
+    rows = [compare("backup of {drain_records} records", "backup_s", "etcd")]
+    for operation in ("reads", "writes"):
+        rows.append(compare(f"p99 of {operation}", f"{operation} backup p99_ms", "etcd's `snapshot save`"))
+        rows.append(compare(f"p99 of {operation} without a backup", f"{operation} baseline p99_ms", "etcd"))
+    return rows
 
 
 _DRAIN = Case(
@@ -124,7 +131,16 @@ _DRAIN = Case(
     minutes=13,
     peers=["etcd"],
     needs_load_generator=True,
-    rows=[row for layout in drain.LAYOUTS for row in _list_drain_rows(layout)],
+    rows=[row for layout in drain.LAYOUTS for row in _list_drain_rows(layout) + _list_etcd_drain_rows(layout)],
+)
+
+_ISOLATED_DRAIN = Case(
+    "isolated-drain",
+    "A full backup under load, which cannot take a core from the serving nodes",
+    drain.measure_isolated,
+    minutes=12,
+    needs_load_generator=True,
+    rows=_list_drain_rows(drain.CPU_LAYOUT),
 )
 
 
@@ -384,6 +400,7 @@ CASES = [
     _FULL_BACKUPS,
     _BACKUP_SPEED,
     _DRAIN,
+    _ISOLATED_DRAIN,
     _BACKUP_LATENCY,
     _SCATTERED_CHANGES,
     _SLOW_LINK,

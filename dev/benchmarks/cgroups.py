@@ -81,6 +81,10 @@ class Container:
         else:
             _write_setting(self.io, "io.max", f"{self.disk} rbps={limits.read_bytes_per_s or 'max'}")
 
+    def yield_cpu(self) -> None:
+        """Run the container only on cores that no other cgroup needs. Raises LimitsUnavailable before Linux 5.15."""
+        _write_setting(self.cpu, "cpu.idle", "1")
+
 
 @contextlib.contextmanager
 def create_container(name: str, disk: str) -> Iterator[Container]:

@@ -121,6 +121,11 @@ def add_p99_ratios(findings: Findings, subject: str, recording: Recording) -> No
                 requests=len(requests),
                 failed=sum(not request.succeeded for request in requests),
             )
+        if baselines_ms := latencies_ms.get("baseline"):
+            # The slowest request is an observation, not an estimate. Only the baseline's p99 is resampled.
+            longest_ms = findings.samples[f"{name} backup longest_ms"]
+            ratio = estimate_p99_ratio([longest_ms] * len(baselines_ms), baselines_ms)
+            findings.ratios[f"{name} backup longest_ms / {name} baseline p99_ms"] = ratio
         for kind, reference in permutations(recording.windows, 2):
             if reference in _REFERENCES and kind != "baseline":
                 ratio = estimate_p99_ratio(latencies_ms[kind], latencies_ms[reference])

@@ -45,10 +45,8 @@ class Layout:
     limits: Limits
 
 
-LAYOUTS = (
-    Layout("cpu", "0.4 cores", Limits(cores=0.4)),
-    Layout("disk", "20 MB/s of disk reads", Limits(read_bytes_per_s=20_000_000)),
-)
+CPU_LAYOUT = Layout("cpu", "0.4 cores", Limits(cores=0.4))
+LAYOUTS = (CPU_LAYOUT, Layout("disk", "20 MB/s of disk reads", Limits(read_bytes_per_s=20_000_000)))
 
 
 async def measure(plan: Plan, directory: Path) -> Findings:
@@ -60,13 +58,13 @@ async def measure(plan: Plan, directory: Path) -> Findings:
     disk = find_disk(directory)
     with contextlib.ExitStack() as cleanup:
         containers = [cleanup.enter_context(create_container(f"node{number}", disk)) for number in range(_NODES)]
-        experiment = _Experiment(plan, containers)
+        experiment = _Experiment(plan, containers, LAYOUTS)
         async with QuiesceSystem(directory / "quiesce") as quiesce:
-            back_up = partial(quiesce.back_up, full=True)
-            backups = {"backup": back_up, "undrained": partial(back_up, drain="never")}
-            ours = await experiment.measure_system(quiesce, backups, ["baseline", "control"])
+            await experiment.load_system(quiesce)
+            ours = await experiment.measure_quiesce(quiesce)
         if "etcd" in plan.peers:
             async with EtcdSystem(directory / "etcd") as etcd:
+                await experiment.load_system(etcd)
                 backups = {"backup": partial(etcd.back_up, full=True)}
                 theirs = await experiment.measure_system(etcd, backups, ["baseline"])
             for layout in LAYOUTS:
@@ -75,25 +73,60 @@ async def measure(plan: Plan, directory: Path) -> Findings:
     return experiment.findings
 
 
+async def measure_isolated(plan: Plan, directory: Path) -> Findings:
+    """Measure the CPU limit again, but keep the backup from taking a core away from the serving nodes or the clients.
+
+    A limit does not reserve a core. To approximate separate machines, the backup's replica and the coordinator get only
+    idle cores. That applies to all windows, so the baseline and the undrained backup have the same conditions.
+
+    Raises:
+        LimitsUnavailable: this machine cannot limit a process.
+    """
+    disk = find_disk(directory)
+    with contextlib.ExitStack() as cleanup:
+        containers = [cleanup.enter_context(create_container(f"node{number}", disk)) for number in range(_NODES)]
+        coordinator_container = cleanup.enter_context(create_container("coordinator", disk))
+        experiment = _Experiment(plan, containers, [CPU_LAYOUT])
+        async with QuiesceSystem(directory) as quiesce:
+            node_id = quiesce.cluster.followers()[0]
+            containers_by_node = dict(zip(quiesce.cluster.nodes, containers, strict=True))
+            coordinator_container.add_process(quiesce.cluster.coordinator.pid)
+            await experiment.load_system(quiesce)
+            containers_by_node[node_id].yield_cpu()
+            coordinator_container.yield_cpu()
+            await experiment.measure_quiesce(quiesce, node_id)
+    return experiment.findings
+
+
 class _Experiment:
     """Measures systems in the same containers, and collects the findings."""
 
-    def __init__(self, plan: Plan, containers: Sequence[Container]) -> None:
+    def __init__(self, plan: Plan, containers: Sequence[Container], layouts: Sequence[Layout]) -> None:
         self.findings = Findings()
         self._plan = plan
         self._containers = containers
+        self._layouts = layouts
 
-    async def measure_system(
-        self, system: QuiesceSystem | EtcdSystem, backups: Mapping[str, BackUp], quiet_kinds: Sequence[str]
-    ) -> dict[Layout, Recording]:
-        """Fill a system without limits, and then run its cycles in each layout."""
+    async def load_system(self, system: QuiesceSystem | EtcdSystem) -> None:
+        """Move the nodes into the containers, and fill them with records before any limit applies."""
         for container, pid in zip(self._containers, system.list_data_directories(), strict=True):
             container.add_process(pid)
         # Our usual records compress so well that a backup would hardly reach the limit of the disk.
         await system.fill(range(self._plan.drain_records), build_random_body)
         await _wait_until_idle(system)
+
+    async def measure_quiesce(self, quiesce: QuiesceSystem, node_id: int = 0) -> dict[Layout, Recording]:
+        """Measure backups with and without the drain. By default, the coordinator chooses the replica."""
+        back_up = partial(quiesce.back_up, full=True, node_id=node_id)
+        backups = {"backup": back_up, "undrained": partial(back_up, drain="never")}
+        return await self.measure_system(quiesce, backups, ["baseline", "control"])
+
+    async def measure_system(
+        self, system: QuiesceSystem | EtcdSystem, backups: Mapping[str, BackUp], quiet_kinds: Sequence[str]
+    ) -> dict[Layout, Recording]:
+        """Run the cycles of a loaded system in each layout."""
         recordings = {}
-        for layout in LAYOUTS:
+        for layout in self._layouts:
             # Modified pages cannot be evicted, and writing them later would disturb a window.
             os.sync()
             layout_backups = backups
